@@ -57,7 +57,7 @@ examples:
   durable-streams run builds/2 --ttl 7d --metadata '{"branch": "main"}' -- sh -c 'make && make test'
 
 exit codes: that of COMMAND, 126 not executable, 127 no such command, 128+N signal N,
-1 cancelled, lease lost, rejected or unreachable, 2 usage error, 4 outcome unknown"""
+  1 cancelled, lease lost, rejected or unreachable, 2 usage error, 4 outcome unknown"""
 
 
 def register(root: CommandParser) -> None:

@@ -18,7 +18,7 @@ class CommandParser(argparse.ArgumentParser):
     that a command can import heavy or optional packages without slowing down or breaking the others.
 
     Attributes:
-        commands: The subcommands, by name.
+        commands: The subcommands, by name and by alias.
     """
 
     def __init__(self, **kwargs: Any) -> None:
@@ -28,13 +28,19 @@ class CommandParser(argparse.ArgumentParser):
         self._deferred: list[Callable[[CommandParser], None]] = []
 
     def add_command(
-        self, name: str, summary: str, configure: Callable[["CommandParser"], None] | None = None
+        self,
+        name: str,
+        summary: str,
+        configure: Callable[["CommandParser"], None] | None = None,
+        *,
+        aliases: Sequence[str] = (),
     ) -> "CommandParser":
         """Add a subcommand and return its parser. ``configure`` is deferred until the subcommand is loaded."""
         if self._choices is None:
             metavar = "ACTION" if " " in self.prog else "COMMAND"
             self._choices = self.add_subparsers(title="commands", metavar=metavar, required=True, prog=self.prog)
-        command = self.commands[name] = self._choices.add_parser(name, help=summary)
+        command = self._choices.add_parser(name, aliases=aliases, help=summary)
+        self.commands |= dict.fromkeys([name, *aliases], command)
         if configure is not None:
             command.defer(configure)
         return command

@@ -50,8 +50,7 @@ _BACKSLASH_SEQUENCE = re.compile(rb"\\.?", re.DOTALL)
 def register(root: CommandParser) -> None:
     """Add the commands that write streams."""
     root.add_command("create", "create a stream", _configure_create)
-    root.add_command("append", "append to a stream", _configure_append)
-    root.add_command("write", "same as append", _configure_append)
+    root.add_command("append", "append to a stream", _configure_append, aliases=["write"])
 
 
 def _add_lease_options(parser: argparse.ArgumentParser, text: str) -> None:

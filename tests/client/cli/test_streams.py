@@ -339,15 +339,20 @@ def test_tail_exits_cleanly_when_pipe_closes(server: Server) -> None:
         assert (reader.stdout.read(), reader.stderr.read()) == ("exit 0\n", "")
 
 
-@pytest.mark.parametrize(
-    "command", ["create", "append", "write", "read", "tail", "head", "close", "delete", "fork", "list"]
-)
+@pytest.mark.parametrize("command", ["create", "append", "read", "tail", "head", "close", "delete", "fork", "list"])
 def test_help_has_an_example(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.main([command, "--help"]) == 0
     out = capsys.readouterr().out
     assert f"usage: durable-streams {command}" in out
     assert "examples:\n  durable-streams " in out
     assert "exit codes: 0 success" in out
+
+
+def test_help_lists_write_as_alias_of_append(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.main(["--help"]) == 0
+    assert "append (write)" in capsys.readouterr().out
+    assert main.main(["write", "--help"]) == 0
+    assert "usage: durable-streams append" in capsys.readouterr().out
 
 
 def test_reads_by_count_and_time(run: Run) -> None:
