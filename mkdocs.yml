@@ -32,7 +32,7 @@ theme:
       toggle: { icon: material/weather-sunny, name: Switch to light mode }
 
 extra_css: [assets/site.css]
-hooks: [tools/docs/mermaid.py]
+hooks: [tools/docs/mermaid.py, tools/docs/proto_files.py]
 
 markdown_extensions:
   - tables
@@ -81,7 +81,6 @@ nav:
           - guides/subscriptions.md
           - guides/retention.md
           - guides/prefixes.md
-          - guides/compression.md
       - Live data:
           - guides/job-logs.md
           - guides/state.md
@@ -98,6 +97,7 @@ nav:
       - operations/grpc-proxy.md
       - operations/kubernetes.md
       - operations/security.md
+      - operations/auth-file.md
       - operations/sizing.md
       - operations/sharding.md
       - operations/resharding.md
@@ -122,9 +122,10 @@ nav:
       - reference/limits.md
       - reference/metrics.md
       - reference/grpc.md
+      - reference/chats.md
       - reference/ai-sdk.md
-      - reference/ai-providers.md
       - reference/tanstack-ai.md
+      - reference/ai-providers.md
       - reference/postgres-types.md
       - JavaScript package:
           - reference/javascript-server.md
@@ -161,6 +162,7 @@ nav:
       - design/time.md
       - design/membership.md
       - design/sharding.md
+      - design/cross-shard.md
       - design/storage.md
       - design/cold-tier.md
       - design/failure-handling.md
@@ -170,9 +172,11 @@ nav:
       - Testing:
           - design/testing.md
           - testing/sharded-simulation.md
-          - testing/generated-splits.md
           - testing/chaos.md
           - testing/failover.md
           - testing/disk-faults.md
           - testing/attacks.md
           - testing/planted-bugs.md
+  - Contributing:
+      - contributing/recipes.md
+      - contributing/release.md

@@ -36,7 +36,7 @@ podSecurityContext:
     type: RuntimeDefault
 
 auth:
-  # -- Name of a Secret that holds the access policy as `auth.toml` (docs/operations/security.md). Requires `tls.existingSecret`.
+  # -- Name of a Secret that holds the access policy as `auth.toml` (docs/operations/auth-file.md). Requires `tls.existingSecret`.
   existingSecret: ""
   # -- Disable authentication: any client that can connect may read and write. Set either this or `auth.existingSecret`.
   allowUnauthenticated: false

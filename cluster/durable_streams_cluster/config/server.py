@@ -86,7 +86,7 @@ class ServerConfig(ABC):
     )
     has_console: bool = LISTEN.setting("console", SWITCH, "true", "serve the web console at /console/")
     auth_file: str | None = LISTEN.flag(
-        "auth-file", FILE, "", "access policy (docs/operations/security.md); if unset, access is unrestricted"
+        "auth-file", FILE, "", "access policy (docs/operations/auth-file.md); if unset, access is unrestricted"
     )
     allow_unauthenticated: bool = LISTEN.flag(
         "allow-unauthenticated",

@@ -24,10 +24,24 @@ def from_plain(text: str) -> str:
 
 def paragraphs(text: str) -> str:
     """Convert plain paragraphs to Markdown, wrapped at 120 columns."""
-    return join(
-        textwrap.fill(from_plain(paragraph), 120, break_long_words=False, break_on_hyphens=False)
-        for paragraph in re.split(r"\n\s*\n", text)
-    )
+    return join(wrap(from_plain(paragraph)) for paragraph in re.split(r"\n\s*\n", text))
+
+
+def wrap(markdown: str) -> str:
+    """Wrap a paragraph of Markdown at 120 columns."""
+    return textwrap.fill(markdown, 120, break_long_words=False, break_on_hyphens=False)
+
+
+def link_to(heading: str) -> str:
+    """Return a link to a heading of the same page."""
+    anchor = re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+    return f"[{heading}](#{anchor})"
+
+
+def series(items: Iterable[str], conjunction: str = "and") -> str:
+    """Join one or more items as in ``a, b and c``."""
+    *leading, last = items
+    return f"{', '.join(leading)} {conjunction} {last}" if leading else last
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -6,12 +6,19 @@ Griffe reads the source without importing it, so generation does not load the SD
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from textwrap import dedent, indent
 
 import griffe
 
-from tools.docs.reference.markdown import code, join
-from tools.docs.reference.source import ROOT, GenerationError
+from tools.docs.reference.catalog import Catalog
+from tools.docs.reference.docstrings import (
+    format_attribute,
+    format_docstring,
+    format_function,
+    format_list,
+    format_signature,
+)
+from tools.docs.reference.markdown import code, join, link_to, series, wrap
+from tools.docs.reference.source import ROOT
 
 _SDK = "durable_streams_client"
 _EMBEDDED = "embedded"
@@ -46,18 +53,32 @@ PAGES: Mapping[str, Mapping[str, Sequence[str]]] = {
 }
 """The modules and classes that each block describes, by page and block name."""
 
-_MAX_SIGNATURE_COLUMNS = 88
-_LITERAL_BLOCK = re.compile(r"^(?P<lead>(?:\S.*)?)::\n\n(?P<code>(?:    .*(?:\n+|\Z))+)", re.MULTILINE)
-_ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):(?=`)")
+_BLOCKING_MODULES = {f"{_SDK}.sync": (_SDK, "asyncio.md"), f"{_SDK}.state.sync": (f"{_SDK}.state", "")}
+"""For each blocking module, the asyncio module that it follows and the page of that module, if it is another one."""
+_WRAPPER_MEMBERS = {"inner", "loop"}
+"""The internal attributes of every blocking class."""
+
+_STATED_ONCE = {
+    "ai": ("- `chat_id`: The chat ID.", "- `tenant`: The owner of the chat."),
+    "asyncio": (
+        "- `timeout_s`: How long to retry, in seconds. Defaults to the client's timeout.",
+        "- `UnavailableError`: The cluster was unreachable or had no leader until the timeout expired.",
+    ),
+}
+"""The list items that a page omits, because its introduction states them for all methods."""
+_EMPTY_LIST = re.compile(r"^\*\*\w+:\*\*\n\n(?!- )\n?", re.MULTILINE)
 
 
 def blocks(page: str) -> dict[str, str]:
     """Return the generated blocks of one page by name."""
     modules = _load_modules()
-    return {
-        name: join(part for path in paths for part in _describe(_resolve(modules[path])))
-        for name, paths in PAGES[page].items()
-    }
+    methods = Catalog[str]()
+    texts = {}
+    for name, paths in PAGES[page].items():
+        text = join(part for path in paths for part in _describe(_resolve(modules[path]), methods))
+        lines = [line for line in text.split("\n") if line not in _STATED_ONCE.get(page, ())]
+        texts[name] = _EMPTY_LIST.sub("", "\n".join(lines))
+    return texts
 
 
 @cache
@@ -76,33 +97,38 @@ def _resolve(member: griffe.Object | griffe.Alias) -> griffe.Object:
     return member.final_target if isinstance(member, griffe.Alias) else member
 
 
-def _describe(item: griffe.Object) -> Iterator[str]:
+def _describe(item: griffe.Object, methods: Catalog[str]) -> Iterator[str]:
     if isinstance(item, griffe.Module):
-        yield from _describe_module(item)
+        yield from _describe_module(item, methods)
         return
     yield f"## {code(item.name)}"
     if isinstance(item, griffe.Class):
-        yield from _describe_class(item)
+        yield from _describe_class(item, methods)
     elif isinstance(item, griffe.Function):
-        yield from _describe_function(item)
+        yield format_function(item)
+        yield format_docstring(item)
     elif isinstance(item, griffe.Attribute):
         yield f"```python\n{item.name} = {item.value}\n```"
-        yield _format_docstring(item)
+        yield format_docstring(item)
 
 
-def _describe_module(module: griffe.Module) -> Iterator[str]:
+def _describe_module(module: griffe.Module, methods: Catalog[str]) -> Iterator[str]:
     members = [_resolve(member) for member in module.members.values() if member.is_public]
-    if module.path == _SDK:
-        # The exceptions have their own page, and the package's docstring describes its internal layers.
+    members = [member for member in members if not member.is_module and not member.name.startswith("_")]
+    # The package's docstring describes its internal layers.
+    if module.path != _SDK:
+        yield format_docstring(module)
+    if module.path == _SDK or module.path in _BLOCKING_MODULES:
+        # The exceptions have their own page.
         members = [member for member in members if not member.name.endswith("Error")]
-    else:
-        yield _format_docstring(module)
     for member in members:
-        if not member.is_module and not member.name.startswith("_"):
-            yield from _describe(member)
+        if module.path in _BLOCKING_MODULES:
+            yield from _describe_differences(member, *_BLOCKING_MODULES[module.path])
+        else:
+            yield from _describe(member, methods)
 
 
-def _describe_class(cls: griffe.Class) -> Iterator[str]:
+def _describe_class(cls: griffe.Class, methods: Catalog[str]) -> Iterator[str]:
     # An exception names its base class instead of repeating the inherited members.
     is_exception = cls.name.endswith("Error")
     visible = cls.members if is_exception else cls.all_members
@@ -110,104 +136,66 @@ def _describe_class(cls: griffe.Class) -> Iterator[str]:
     if is_exception:
         yield f"Subclass of {' and '.join(code(str(base)) for base in cls.bases)}."
     constructor = members.get("__init__")
-    if isinstance(constructor, griffe.Function):
-        yield _format_signature(cls.name, constructor)
-    yield _format_docstring(cls)
-    if constructor is not None:
-        yield _format_docstring(constructor)
+    # Only the SDK creates the objects that need a client's session.
+    if isinstance(constructor, griffe.Function) and "session" not in constructor.parameters:
+        yield format_signature(cls.name, constructor)
+        yield format_docstring(cls)
+        yield format_docstring(constructor)
+    else:
+        yield format_docstring(cls)
 
     public = [member for name, member in members.items() if not name.startswith("_")]
-    attributes = [_format_attribute(member) for member in public if isinstance(member, griffe.Attribute)]
-    yield _format_list("Attributes", attributes)
+    attributes = [format_attribute(member) for member in public if isinstance(member, griffe.Attribute)]
+    yield format_list("Attributes", attributes)
     for member in public:
         if isinstance(member, griffe.Function):
-            yield f"### `{cls.name}.{member.name}`"
-            yield from _describe_function(member)
+            heading = code(f"{cls.name}.{member.name}")
+            yield f"### {heading}"
+            if earlier := methods.find(member.path):
+                yield f"The same as {earlier}."
+            else:
+                methods.add([member.path], link_to(heading))
+                yield format_function(member)
+                yield format_docstring(member)
 
 
-def _describe_function(function: griffe.Function) -> Iterator[str]:
-    # Show only the decorators that change how a function is called.
-    names = [str(decorator.value) for decorator in function.decorators]
-    decorators = "".join(f"@{name}\n" for name in names if name.endswith(("contextmanager", "method")))
-    keyword = "async def" if "async" in function.labels else "def"
-    returns = f" -> {function.returns}" if function.returns else ""
-    yield _format_signature(f"{decorators}{keyword} {function.name}", function, returns)
-    yield _format_docstring(function)
+def _describe_differences(blocking: griffe.Object, asyncio_module: str, asyncio_page: str) -> Iterator[str]:
+    """Describe a blocking class by how it differs from the asyncio class of the same name."""
+    original = _resolve(_load_modules()[f"{asyncio_module}.{blocking.name}"])
+    originals = {name.replace("aclose", "close"): member for name, member in _public_members(original).items()}
+    members = _public_members(blocking)
+    missing = [code(name) for name in originals if name not in members]
+    summary = f"It follows the asyncio [{code(blocking.name)}]({asyncio_page}#{blocking.name.lower()})"
+    yield f"## {code(f'sync.{blocking.name}')}"
+    yield wrap(f"{summary}, but has no {series(missing, 'or')}." if missing else f"{summary}.")
+    shared_paragraphs = format_docstring(original).split("\n\n")
+    yield from (each for each in format_docstring(blocking).split("\n\n") if each not in shared_paragraphs)
+    for name, member in members.items():
+        counterpart = originals.get(name)
+        if isinstance(member, griffe.Attribute) and counterpart is None:
+            yield format_attribute(member)
+        elif isinstance(member, griffe.Function):
+            yield from _describe_method_differences(member, counterpart)
 
 
-def _format_signature(start: str, function: griffe.Function, end: str = "") -> str:
-    parameters = list(_format_parameters(function))
-    signature = f"{start}({', '.join(parameters)}){end}"
-    if len(signature) > _MAX_SIGNATURE_COLUMNS:
-        lines = "".join(f"    {parameter},\n" for parameter in parameters)
-        signature = f"{start}(\n{lines}){end}"
-    return f"```python\n{signature}\n```"
+def _describe_method_differences(method: griffe.Function, original: griffe.Object | None) -> Iterator[str]:
+    signature = format_function(method)
+    docstring = format_docstring(method)
+    if isinstance(original, griffe.Function):
+        expected = re.sub(r"\basync |\bAsync(?=Iterator|Generator)|\ba(?=close)", "", format_function(original))
+        # The shorter signature may fit on one line.
+        if re.sub(r"[\s,]", "", signature) == re.sub(r"[\s,]", "", expected):
+            signature = ""
+        if docstring == format_docstring(original):
+            docstring = ""
+    if signature or docstring:
+        yield format_function(method)
+        yield docstring
 
 
-def _format_parameters(function: griffe.Function) -> Iterator[str]:
-    has_star = False
-    for parameter in function.parameters:
-        if parameter.name in {"self", "cls"}:
-            continue
-        text = f"{parameter.name}: {parameter.annotation}"
-        if parameter.kind is griffe.ParameterKind.var_positional:
-            has_star = True
-            yield f"*{text}"
-        elif parameter.kind is griffe.ParameterKind.var_keyword:
-            yield f"**{text}"
-        else:
-            if parameter.kind is griffe.ParameterKind.keyword_only and not has_star:
-                has_star = True
-                yield "*"
-            yield text if parameter.default is None else f"{text} = {parameter.default}"
-
-
-def _format_attribute(attribute: griffe.Attribute) -> str:
-    declaration = attribute.name
-    if attribute.annotation is not None:
-        declaration += f": {attribute.annotation}"
-    elif attribute.labels == {"class-attribute", "instance-attribute"}:
-        declaration += f" = {attribute.value}"
-    return _format_item(declaration, _format_docstring(attribute))
-
-
-def _format_docstring(item: griffe.Object) -> str:
-    if item.docstring is None:
-        return ""
-    text = _ROLE.sub("", item.docstring.value).replace("``", "`")
-    docstring = griffe.Docstring(_LITERAL_BLOCK.sub(_to_fenced_block, text))
-    sections = griffe.parse_google(docstring, warnings=False, returns_multiple_items=False, returns_named_value=False)
-    return join(_format_section(section, item) for section in sections)
-
-
-def _format_section(section: griffe.DocstringSection, owner: griffe.Object) -> str:
-    title = section.kind.value.capitalize()
-    match section:
-        case griffe.DocstringSectionText():
-            return section.value
-        case griffe.DocstringSectionParameters() | griffe.DocstringSectionAttributes():
-            return _format_list(title, [_format_item(item.name, item.description) for item in section.value])
-        case griffe.DocstringSectionRaises():
-            return _format_list(title, [_format_item(str(item.annotation), item.description) for item in section.value])
-        case griffe.DocstringSectionReturns() | griffe.DocstringSectionYields():
-            # Griffe takes any text before a colon for a type.
-            result = section.value[0]
-            lead = f"{result.annotation}: " if result.annotation else ""
-            return f"**{title}:** {lead}{result.description}"
-        case _:
-            raise GenerationError(f"cannot document {owner.path}: write its {title} section as plain text")
-
-
-def _format_list(title: str, items: Sequence[str]) -> str:
-    return f"**{title}:**\n\n" + "\n".join(items) if items else ""
-
-
-def _format_item(name: str, description: str) -> str:
-    return f"- {code(name)}: {indent(description, '    ').lstrip()}" if description else f"- {code(name)}"
-
-
-def _to_fenced_block(block: re.Match[str]) -> str:
-    lead = f"{block['lead']}:\n\n" if block["lead"] else ""
-    source = dedent(block["code"]).strip("\n")
-    language = "text" if "├" in source else "python"  # The tree of exceptions is the only block that is not code.
-    return f"{lead}```{language}\n{source}\n```\n\n"
+def _public_members(cls: griffe.Object) -> dict[str, griffe.Object]:
+    return {
+        name: _resolve(member)
+        for name, member in cls.all_members.items()
+        if not name.startswith("_") and name not in _WRAPPER_MEMBERS
+    }
