@@ -11,7 +11,7 @@ from durable_streams_cluster.http_api.app import CLIENT_KEY
 from durable_streams_cluster.resources.proposal_window import MIN_WINDOW_BYTES
 from durable_streams_cluster.service.deferred_writes import DeferredWrites
 from durable_streams_cluster.streams.commands import Delete
-from tests.cluster.http_api.test_holding import start_full_node
+from tests.cluster.http_api.test_write_retries import start_full_node
 from tests.cluster.routing.link_fixture import MEMBERS, running_link
 from tests.support import asgi
 from tests.support.virtual_time_node import append, create, start_node, stream_exists
