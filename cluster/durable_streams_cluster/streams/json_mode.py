@@ -101,7 +101,7 @@ def find_message_end(
 ) -> Generator[None, None, int | None]:
     """Return the size in bytes of a record's first ``count`` messages, or None if it has fewer.
 
-    A step is one regular expression match. Each message takes one step, plus about one for each object or array in it
+    A step is one regular expression match. Each message takes one step, plus about two for each object or array in it
     that contains another object or array. The generator yields every ``STEPS_PER_YIELD`` steps.
 
     Scans of the same record may share ``marks``, also concurrently. A scan starts at the last mark before its message,
