@@ -18,6 +18,7 @@ from tools.docs.reference.markdown import code, from_plain, join, link_to, parag
 from tools.docs.reference.source import GenerationError
 
 _EXIT_CODES = re.compile(r"^exit codes: (.*(?:\n .*)*)", re.MULTILINE)
+_TITLE = re.compile(r"(\w+):\n")
 _DEFAULT_EXIT_CODES = EXIT_CODES.removeprefix("exit codes: ")
 _CONNECTION_OPTIONS = "the [connection options](#connection-options)"
 _MIN_COMMON_USES = 15
@@ -114,8 +115,9 @@ class _Page:
         self._notes.add(own, link_to(_heading(command)))
         if own:
             yield f"```text\n{join(own)}\n```"
-        if shared:
-            yield f"See also {series(shared)}."
+        for link, notes in shared.items():
+            titles = dict.fromkeys(title[1] if (title := _TITLE.match(note)) else "notes" for note in notes)
+            yield f"The {series(titles)} of {link} also apply."
 
 
 def _name(command: CommandParser) -> str:
@@ -161,6 +163,8 @@ def _actions(command: CommandParser) -> list[argparse.Action]:
 
 
 def _usage(command: CommandParser) -> str:
+    if command.usage:
+        return command.usage % {"prog": command.prog}
     actions = _actions(command)
     options = [action for action in actions if action.option_strings]
     words = [command.prog, *(_value(action) for action in actions if not action.option_strings)]

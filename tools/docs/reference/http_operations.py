@@ -113,15 +113,15 @@ class _Page:
         for media_type, schema in content.items():
             examples = [f"Example: {code(json.dumps(example))}" for example in schema.get("examples", ())]
             description = " ".join([schema.get("description", ""), *examples]).strip()
-            reference, fields = self._describe_fields(schema, f"the {title.lower()} of {link}", link, depth=0)
+            reference, fields = self._describe_fields(schema, f"the {title.lower()} in {link}", link, depth=0)
             if description or reference or fields:
                 kind = f"{code(media_type)} ({_type(schema)}{reference})"
                 yield wrap(f"**{title}:** {kind}. {description}".strip())
                 yield "\n".join(fields)
             else:
-                bare.append(code(media_type))
+                bare.append(f"{code(media_type)} ({_type(schema)})")
         if bare:
-            yield f"**{title}:** {series(bare, 'or')}."
+            yield wrap(f"**{title}:** {series(bare, 'or')}.")
 
     def _describe_fields(self, schema: Schema, place: str, link: str, depth: int) -> tuple[str, list[str]]:
         """Return a reference to an earlier description of a JSON object or its array, or else its list of fields."""
@@ -130,7 +130,7 @@ class _Page:
         if len(properties) >= _MIN_SHARED_FIELDS:
             key = json.dumps([properties, schema["required"]])
             if earlier := self._objects.find(key):
-                return f", like {earlier}", []
+                return ", like " + earlier.replace(f"in {link}", "above"), []
             self._objects.add([key], place)
         lines = []
         for name, child in properties.items():

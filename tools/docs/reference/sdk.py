@@ -189,6 +189,7 @@ def _describe_method_differences(method: griffe.Function, original: griffe.Objec
         if docstring == format_docstring(original):
             docstring = ""
     if signature or docstring:
+        yield f"{code(method.name)} differs:"
         yield format_function(method)
         yield docstring
 
