@@ -329,7 +329,7 @@ bench-chart: ## Measure the chats sustained, and update the chart in docs/ and t
 	$(BIN)/python -m benchmarks.publish
 
 # A load that the machine cannot handle is published as failed. A run that crashes leaves no results to copy.
-bench-sizing: ## Measure the token latency against the number of chats, and update the sizing guide; eight minutes
+bench-sizing: ## Measure the token latency against the number of chats, and update the published figures; eight minutes
 	rm -f .cache/bench/sizing/results.json
 	-@$(MAKE) bench ARGS="--rows sizing --seconds 4 --out .cache/bench/sizing $(ARGS)"
 	cp .cache/bench/sizing/results.json benchmarks/sizing_results.json

@@ -4,7 +4,7 @@ import hashlib
 import json
 import re
 import string
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +18,18 @@ RESULTS = Path(__file__).with_name("chat_results.json")
 SIZING_RESULTS = Path(__file__).with_name("sizing_results.json")
 CHART = ROOT / "docs" / "assets" / "benchmark.svg"
 LANGUAGES = {"python": "Python", "typescript": "TypeScript"}
-SIZING_COLUMNS = ("p50_ms", "p99_ms", "appends_per_chat_s", "commit_ms")
-SIZING_DETAIL_COLUMNS = ("p99_range", "delivery_ms", "backend_cores", "leader_cores", "follower_cores", "gateway_cores")
+SIZING_COLUMNS = (
+    "p50_ms",
+    "p99_ms",
+    "p99_range",
+    "appends_per_chat_s",
+    "commit_ms",
+    "delivery_ms",
+    "backend_cores",
+    "leader_cores",
+    "follower_cores",
+    "gateway_cores",
+)
 
 
 def _table_row(title: str, systems: Iterable[str], figure: str) -> str:
@@ -27,33 +37,34 @@ def _table_row(title: str, systems: Iterable[str], figure: str) -> str:
     return f"| {title} | {' | '.join(cells)} |"
 
 
-def _sizing_rows(columns: Sequence[str]) -> Iterator[str]:
+def _sizing_rows() -> Iterator[str]:
     for system in SIZING_SYSTEMS:
         for chats, tokens_per_s in SIZING_LOADS:
-            cells = [f"{{{system}/{chats}/{tokens_per_s}/{column}}}" for column in columns]
+            cells = [f"{{{system}/{chats}/{tokens_per_s}/{column}}}" for column in SIZING_COLUMNS]
             yield f"| {LANGUAGES[system]} | {chats:,} | {tokens_per_s} | {' | '.join(cells)} |"
 
 
-CPU_RATIOS = (
-    "one node needs {helper/cpu_ratio} times its server CPU time per token, and three nodes {helper-cluster/cpu_ratio}"
-)
+def _peer_rows(title: str, figure: str, ratio: str) -> str:
+    """Return the two rows of the first table that compare one node and three nodes with Redis."""
+    one_node = f"{title} | 1 | {{helper/{figure}}} | Redis Streams: {{redis/{figure}}} | {{helper/{ratio}}} |"
+    three_nodes = f"| | 3 | {{helper-cluster/{figure}}} | | {{helper-cluster/{ratio}}} |"
+    return f"{one_node} {three_nodes}"
+
+
 PASSAGES = {
-    "README.md": (CPU_RATIOS,),
+    "README.md": (
+        "one node needs {helper/cpu_ratio} times its server CPU time per token,",
+        "and three nodes {helper-cluster/cpu_ratio} times",
+    ),
     "docs/benchmarks.md": (
-        CPU_RATIOS,
-        "one node sustains {helper/chats} chats, three nodes {helper-cluster/chats} and Redis Streams {redis/chats},",
-        "a p99 latency of {python/500/20/p99_ms} ms from Python, and {typescript/500/20/p99_ms} ms from TypeScript",
-        "Measured on {date} with `make bench-chart`, on {cores} cores with Python {python} and an fsync of {fsync_ms} ",
-        _table_row("Chats sustained with a p99 under 150 ms", BACKEND_SYSTEMS, "chats"),
-        _table_row("p99 at that load, ms", BACKEND_SYSTEMS, "p99_ms"),
+        _peer_rows("by one backend", "chats", "chats_ratio"),
+        _peer_rows("Server CPU time per token with {light_chats} chats, µs", "server_us", "cpu_ratio"),
+        _table_row("p99 at the sustained load, ms", BACKEND_SYSTEMS, "p99_ms"),
         _table_row("Backend CPU at that load, cores", BACKEND_SYSTEMS, "backend_cores"),
         _table_row("Server CPU at that load, cores", BACKEND_SYSTEMS, "server_cores"),
         _table_row("p99 with {light_chats} chats, ms", BACKEND_SYSTEMS, "light_p99_ms"),
-        _table_row("Server CPU time per token with {light_chats} chats, µs", BACKEND_SYSTEMS, "server_us"),
-        "Measured on {sizing/date} with `make bench-sizing`, on {sizing/cores} cores with Python {sizing/python}. ",
-        *_sizing_rows(SIZING_DETAIL_COLUMNS),
+        *_sizing_rows(),
     ),
-    "docs/operations/sizing.md": ("**all on the same {sizing/cores} cores**", *_sizing_rows(SIZING_COLUMNS)),
 }
 """The passages of each page that contain figures. A field is a key of the result of ``load_figures``."""
 
@@ -65,11 +76,13 @@ def load_figures() -> dict[str, str]:
 
 def _curve_figures(results: Mapping[str, Any]) -> dict[str, str]:
     rounds = results["rounds"]
-    figures = {name: str(value) for name, value in results["machine"].items()}
     redis = select_points(rounds, "redis")[0]
-    figures["light_chats"] = str(redis.chats)
+    redis_chats = _require_capacity(rounds, "redis").point.chats
+    figures = {"light_chats": str(redis.chats)}
     for system in BACKEND_SYSTEMS:
-        figures |= _format_capacity(system, _require_capacity(rounds, system))
+        capacity = _require_capacity(rounds, system)
+        figures |= _format_capacity(system, capacity)
+        figures[f"{system}/chats_ratio"] = f"{capacity.point.chats / redis_chats:.2f}"
         light = select_points(rounds, system)[0]
         cores = light.median("server_cores")
         figures[f"{system}/light_p99_ms"] = f"{light.median('p99_ms'):.0f}"
@@ -80,13 +93,13 @@ def _curve_figures(results: Mapping[str, Any]) -> dict[str, str]:
 
 def sizing_figures(results: Mapping[str, Any]) -> dict[str, str]:
     """Return the figures of the ``sizing`` rows. A load at which any trial failed is published as failed."""
-    figures = {f"sizing/{name}": str(value) for name, value in results["machine"].items()}
+    figures: dict[str, str] = {}
     for chats, tokens_per_s in SIZING_LOADS:
         row = results["rounds"][name_sizing_row(chats, tokens_per_s)]
         for system in SIZING_SYSTEMS:
             prefix = f"{system}/{chats}/{tokens_per_s}"
             if system not in row:
-                figures |= {f"{prefix}/{column}": "failed" for column in (*SIZING_COLUMNS, *SIZING_DETAIL_COLUMNS)}
+                figures |= {f"{prefix}/{column}": "failed" for column in SIZING_COLUMNS}
                 continue
             point = Point(row[system])
             p99s_ms = point.values("p99_ms")

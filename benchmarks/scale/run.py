@@ -1,4 +1,4 @@
-"""Run the scale tests, which produce the scale table in docs/benchmarks.md.
+"""Run the scale tests, which produce the recovery times in docs/benchmarks.md.
 
 They cover many streams, many readers, sustained load, degraded links and disks, and one large stream. Each row starts
 its own nodes, on loopback or in network namespaces. A full run takes three hours; --share 0.1 reduces sizes and

@@ -40,7 +40,7 @@ def test_capacity_requires_every_smaller_load_to_be_sustained(p99s_ms: list[list
 def test_sizing_publishes_medians_and_failures() -> None:
     trials = [{"p99_ms": p99_ms, "appends_per_chat_s": 2.54} for p99_ms in (1200, 80, 90)]
     rounds = {name_sizing_row(*load): {"python": trials} for load in SIZING_LOADS}
-    figures = sizing_figures({"machine": {}, "rounds": rounds})
+    figures = sizing_figures({"rounds": rounds})
     assert figures["python/500/20/p99_ms"] == "90"
     assert figures["python/500/20/p99_range"] == "80\N{EN DASH}1,200"
     assert figures["python/500/20/appends_per_chat_s"] == "2.5"
