@@ -7,7 +7,7 @@ PYTHON ?=
 ARGS ?=
 # Parts of the nightly tier to run, separated by spaces. Default: every nightly-* target below.
 PART ?= $(shell sed -n 's/^nightly-\([a-z0-9-]*\):.*/\1/p' Makefile)
-# The parts that the nightly workflow runs only once a week: the slowest ones, and the one that follows npm releases.
+# The parts that the nightly workflow runs only once a week: the slowest ones, and the one that follows new releases.
 WEEKLY_PARTS = simulation planted bucket ai-frontends newest
 # Number of simulation seeds, and the first seed: a number, or "commit" to derive it from the commit hash.
 SEEDS ?= 200
@@ -49,10 +49,14 @@ UNIT_GROUP_1 = tests/client tests/lint
 UNIT_GROUP_2 = $(addprefix tests/cluster/,features http_api replica routing service storage) tests/regression
 # Runs the tests marked nightly(part="NAME"), in the recipe of the target nightly-NAME.
 NIGHTLY = $(PYTEST) -m 'nightly(part="$(@:nightly-%=%)")' --durations 5 $(ARGS)
-# The virtual environment that has the lowest supported version of each dependency.
-LOWEST = .cache/lowest
-LOWEST_INSTALL = $(BIN)/uv pip install --quiet --python $(LOWEST) --requirements -
-LOWEST_PYTEST = $(LOWEST)/bin/python -m pytest --seeds 1 -n 2 --dist worksteal $(call ABORT_AFTER,600) $(ARGS)
+# Print requirements that pin each Python dependency to one end of its range.
+PINS_lowest = $(BIN)/python -m tools.lower_bounds
+PINS_newest = $(BIN)/uv pip compile --quiet --python $(BIN)/python --all-extras --no-deps --no-strip-extras \
+	--no-annotate --no-header pyproject.toml
+# The virtual environment with those versions, in the recipe of lowest-python and newest-python.
+PINNED = .cache/$*
+PINNED_INSTALL = $(BIN)/uv pip install --quiet --python $(PINNED) --requirements -
+PINNED_PYTEST = $(PINNED)/bin/python -m pytest --seeds 1 -n 2 --dist worksteal $(call ABORT_AFTER,600) $(ARGS)
 # Runs the JavaScript tests and the chat scenarios, which use the peer dependencies of the npm package.
 PEER_TESTS = $(PYTEST) -m 'not nightly' -n 2 --dist worksteal $(ARGS) tests/client/js \
 	$(addprefix tests/interop/,test_ai_sdk*.py test_ai_frontends.py test_tanstack*.py)
@@ -86,7 +90,7 @@ VENV_OK := $(shell test "$$(cat $(VENV)/.serve 2>/dev/null)" = '$(CURDIR)' && $(
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 # Every target whose name starts with a letter is a command, not a file.
-.PHONY: $(shell sed -n 's/^\([a-z][a-z0-9-]*\):.*/\1/p' Makefile)
+.PHONY: $(shell sed -n 's/^\([a-z][a-z0-9 -]*\):.*/\1/p' Makefile)
 
 help:
 	@$(call LIST_TARGETS,$$1 ~ /^($(EVERYDAY_TARGETS))$$/)
@@ -252,8 +256,7 @@ nightly-packaging: node ## Install the npm tarball, and the wheel and the sdist 
 
 nightly-lowest: lowest-python lowest-npm ## Python dependencies and npm peers at the lowest versions that their ranges allow
 
-nightly-newest: node ## The JavaScript tests and the chat scenarios with the newest npm peers that their ranges allow
-	PEER_VERSIONS=newest $(PEER_TESTS)
+nightly-newest: newest-python newest-npm ## Python dependencies and npm peers at the newest versions that their ranges allow
 
 nightly-benchmark: node ## Check that the benchmark runs; too short to be a measurement
 	@$(REQUIRE) $(COMPILER) wrk=wrk
@@ -414,22 +417,23 @@ unit-group-2: node
 unit-rest: node
 	$(UNIT) $(addprefix --ignore=,$(UNIT_GROUP_1) $(UNIT_GROUP_2))
 
-# Parts of `make nightly-lowest`.
+# Parts of `make nightly-lowest` and `make nightly-newest`.
 
 # The agent frameworks are installed last, because they require later versions of Starlette and PyJWT than we do.
-lowest-python: node
+lowest-python newest-python: %-python: node
 	@$(REQUIRE) $(COMPILER) $(NETNS) $(POSTGRES)
-	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(LOWEST)
-	$(BIN)/python -m tools.lower_bounds >$(LOWEST)/bounds.txt
-	grep -vE '$(AGENT_FRAMEWORKS)' $(LOWEST)/bounds.txt | $(LOWEST_INSTALL) --group test --group s3-store --editable .
-	$(LOWEST_PYTEST) -m 'not (nightly or serial)' tests/client tests/cluster tests/e2e/postgres \
+	$(BIN)/uv venv --quiet --clear --python $(BIN)/python $(PINNED)
+	$(PINS_$*) >$(PINNED)/pins.txt
+	grep -vE '$(AGENT_FRAMEWORKS)' $(PINNED)/pins.txt | $(PINNED_INSTALL) --group test --group s3-store --editable .
+	$(PINNED_PYTEST) -m 'not (nightly or serial)' tests/client tests/cluster tests/e2e/postgres \
 		$(addprefix --ignore=,tests/client/js $(AGENT_TESTS))
-	$(LOWEST_PYTEST) tests/e2e/test_backup.py tests/e2e/postgres/test_hard_cases.py
-	grep -E '$(AGENT_FRAMEWORKS)' $(LOWEST)/bounds.txt | $(LOWEST_INSTALL)
-	$(LOWEST_PYTEST) $(AGENT_TESTS)
+	$(PINNED_PYTEST) tests/e2e/test_backup.py tests/e2e/postgres/test_hard_cases.py \
+		tests/e2e/test_langgraph.py tests/client/integrations/langgraph/test_import.py
+	grep -E '$(AGENT_FRAMEWORKS)' $(PINNED)/pins.txt | $(PINNED_INSTALL)
+	$(PINNED_PYTEST) $(AGENT_TESTS)
 
-lowest-npm: node
-	PEER_VERSIONS=lowest $(PEER_TESTS)
+lowest-npm newest-npm: %-npm: node
+	PEER_VERSIONS=$* $(PEER_TESTS)
 
 # Prerequisites
 
