@@ -21,6 +21,7 @@ from durable_streams_client.errors import UnavailableError
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.grpc.liveness import HeartbeatCall
 from durable_streams_client.transport.grpc.routing import MetadataProvider, RoutingTable, StubFactory
+from durable_streams_client.transport.grpc.turn_timer import CALL_TURNS, TurnTimer
 from durable_streams_proto.slots import SlotMap, SlotRange
 from durable_streams_proto.topology import pinned_id_of
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -146,7 +147,7 @@ class NodeDiscovery:
         watch = self._stub(target).WatchTopology
         start = partial(watch, pb.TopologyRequest(), wait_for_ready=not self._is_known(target))
         call = HeartbeatCall[pb.TopologyResponse](self._table.default.endpoint(target), start, self._metadata())
-        timer = asyncio.get_running_loop().call_later(PROBE_TIMEOUT_S, self._on_silence, target)
+        timer = TurnTimer(PROBE_TIMEOUT_S, CALL_TURNS, partial(self._on_silence, target))
         try:
             async for report in call:
                 if report.shards and not report.deployment:

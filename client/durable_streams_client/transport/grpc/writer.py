@@ -17,6 +17,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import grpc
@@ -36,6 +37,7 @@ from durable_streams_client.transport.deployment import DEPLOYMENT_KEY, is_other
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.liveness import HeartbeatCall
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable, StubFactory
+from durable_streams_client.transport.grpc.turn_timer import CALL_TURNS, RESPONSE_TURNS, TurnTimer
 from durable_streams_client.types import AppendRequest, AppendResult, CreateRequest, RenewLeaseRequest
 from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -259,8 +261,10 @@ class Writer:
         """Whether the drain is planned, as after a leader change, so that the node does not count as failed."""
         self._disconnect = asyncio.Event()
         """Set to cancel the current RPC now."""
-        self._connecting: asyncio.Timeout | None = None
+        self._connecting: TurnTimer | None = None
         """The timeout of the current RPC's start, until the node has accepted it."""
+        self._abandoning: TurnTimer | None = None
+        """Cancels the RPC of an unresponsive node, unless the event loop still delivers a response. Nothing is sent."""
         self._last_response_s = 0.0
         """The time of the last response on the current RPC, or the start time of the RPC if there was none."""
         self._unresponsive_since_s = 0.0
@@ -399,10 +403,16 @@ class Writer:
             silence_s = asyncio.get_running_loop().time() - self._unresponsive_since_s
             if silence_s >= self._unresponsive_timeout_s(operation):
                 self._last_error = "the node is unresponsive"
-                self._disconnect.set()
+                self._abandoning = self._abandoning or TurnTimer(0, RESPONSE_TURNS, self._disconnect.set)
         reason = f"no response within {operation.timeout_s:g} s{f': {self._last_error}' if self._last_error else ''}"
         self._abort(operation, reason, errors.UnavailableError)
         self._disconnect_if_drained()
+
+    def _stop_abandoning(self) -> None:
+        if self._abandoning is not None:
+            self._abandoning.cancel()
+            self._abandoning = None
+            self._wakeup.set()
 
     def _on_response(self, response: pb.WriteResponse) -> None:
         operation = self._pending.get(response.request_id)
@@ -552,6 +562,7 @@ class Writer:
                 await self._wakeup.wait()
             target = self._routes.choose_for_writes(now())
             self._is_draining = self._is_planned_switch = False
+            self._stop_abandoning()
             self._disconnect.clear()
             self._last_response_s = started_s = now()
             self._unresponsive_since_s = 0.0
@@ -606,12 +617,9 @@ class Writer:
         )
         tasks: list[asyncio.Future[Any]] = []
         try:
-            async with asyncio.timeout(connect_timeout_s) as self._connecting:
-                metadata = await call.initial_metadata()
-                if MAX_APPEND_BYTES_KEY not in metadata:
-                    await call.read()  # The node rejected the call. This raises its status.
-                    return False
-            self._connecting = None
+            metadata = await self._wait_until_accepted(call, connect_timeout_s)
+            if metadata is None:
+                return False
             if not self._routes.pin.accept(str(metadata.get(DEPLOYMENT_KEY, ""))):
                 return False  # The call began before the client was pinned. The next one carries the pin.
             self._max_append_bytes = int(metadata[MAX_APPEND_BYTES_KEY])
@@ -627,7 +635,6 @@ class Writer:
                 reader.result()  # Raises the call's status if it failed.
             return reader.done()
         finally:
-            self._connecting = None
             call.cancel()
             for task in tasks:
                 task.cancel()
@@ -636,6 +643,27 @@ class Writer:
                 for task in tasks:
                     if not task.cancelled():
                         task.exception()
+
+    async def _wait_until_accepted(
+        self, call: HeartbeatCall[pb.WriteResponseBatch], timeout_s: float
+    ) -> dict[str, Any] | None:
+        """Return the call's initial metadata, or None if the node has ended the call with OK instead of accepting it.
+
+        Raises:
+            AioRpcError: The call failed.
+            TimeoutError: The node did not respond in time.
+        """
+        async with asyncio.timeout(None) as timeout:
+            self._connecting = TurnTimer(timeout_s, CALL_TURNS, partial(timeout.reschedule, 0))
+            try:
+                metadata = await call.initial_metadata()
+                if MAX_APPEND_BYTES_KEY in metadata:
+                    return metadata
+                await call.read()  # The node rejected the call. This raises its status.
+                return None
+            finally:
+                self._connecting.cancel()
+                self._connecting = None
 
     def _disconnect_if_drained(self) -> None:
         if self._is_draining and not any(pending.in_flight for pending in self._pending.values()):
@@ -647,6 +675,7 @@ class Writer:
         async for batch in call:
             self._last_response_s = now()
             self._unresponsive_since_s = 0.0
+            self._stop_abandoning()
             self._set_last_stream_ids(tuple(batch.last_stream_ids) or (batch.last_stream_id,))
             for response in batch.responses:
                 self._on_response(response)
@@ -659,7 +688,8 @@ class Writer:
         now = asyncio.get_running_loop().time
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             while True:
-                if not self._unsent or self._is_draining or self._retry_timer is not None:
+                is_paused = self._is_draining or self._retry_timer is not None or self._abandoning is not None
+                if is_paused or not self._unsent:
                     self._wakeup.clear()
                     await self._wakeup.wait()
                 elif self._should_switch(target, now()):
@@ -667,7 +697,11 @@ class Writer:
                     self._disconnect_if_drained()
                 elif batch := self._next_batch(now()):
                     await self._send_batch(call, pb.WriteRequestBatch(requests=batch))
-        await asyncio.sleep(CONNECT_TIMEOUT_S)
+        timer = TurnTimer(CONNECT_TIMEOUT_S, CALL_TURNS, self._disconnect.set)
+        try:
+            await self._disconnect.wait()
+        finally:
+            timer.cancel()
 
     async def _send_batch(self, call: HeartbeatCall[pb.WriteResponseBatch], batch: pb.WriteRequestBatch) -> None:
         self._sent_bytes += MESSAGE_PREFIX_BYTES + batch.ByteSize()
@@ -750,11 +784,8 @@ class HeartbeatWriter(Writer):
     def enqueue(self, operation: _Operation) -> None:
         """Queue a heartbeat, and limit a connection attempt in progress to the heartbeat's deadline."""
         super().enqueue(operation)
-        if self._connecting is None or self._connecting.expired():
-            return
-        deadline_s = self._connecting.when()
-        assert deadline_s is not None
-        self._connecting.reschedule(min(deadline_s, operation.deadline_s))
+        if self._connecting is not None:
+            self._connecting.shorten(operation.deadline_s)
 
     def _connect_timeout_s(self) -> float:
         return min(UNRESPONSIVE_TIMEOUT_S, *(operation.timeout_s for operation in self._unsent))
