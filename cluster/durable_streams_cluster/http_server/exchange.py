@@ -357,6 +357,9 @@ class Exchange(msgspec.Struct, eq=False):
         extra_lines = b""
         self.bodiless = self.method == "HEAD" or status in (204, 304)
         if self.bodiless:
+            if self.chunked_encoding is None and status not in (204, 304) and self.http_version != "1.0":
+                # A GET would be chunked. Without any framing, aiohttp closes its connection after a HEAD.
+                extra_lines = b"transfer-encoding: chunked\r\n"
             self.chunked_encoding = False
         elif self.chunked_encoding is None:
             self.chunked_encoding = self.http_version != "1.0"

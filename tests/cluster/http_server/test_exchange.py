@@ -72,6 +72,12 @@ BODY = {"type": "http.response.body"}
             id="HEAD has no body",
         ),
         pytest.param(
+            "HEAD",
+            [START, BODY],
+            [b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"],
+            id="HEAD of unknown length has the framing of a GET",
+        ),
+        pytest.param(
             "GET",
             [START | {"status": 304, "headers": [(b"content-length", b"2")]}, BODY],
             [b"HTTP/1.1 304 Not Modified\r\ncontent-length: 2\r\n\r\n"],
@@ -119,6 +125,16 @@ async def test_transport_writes(method: str, messages: list[Any], writes: list[b
         await exchange.send(message)
     assert exchange.response_complete
     assert transport.writes == writes
+
+
+async def test_head_response_to_http_1_0_is_not_chunked():
+    transport = RecordingTransport()
+    exchange = make_exchange(transport, "HEAD")
+    exchange.http_version = "1.0"
+    exchange.more_body = False
+    await exchange.send(START)
+    await exchange.send(BODY)
+    assert transport.writes == [b"HTTP/1.1 200 OK\r\n\r\n"]
 
 
 async def test_blocked_send_does_not_retain_message() -> None:
