@@ -39,6 +39,7 @@ from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
 from durable_streams_client.subscriptions.scheduler import Handler, StreamScheduler
+from durable_streams_client.transport.http.default_cas import default_ssl_context
 from durable_streams_client.transport.http.subscriptions import decode_base64url, decode_grant, decode_jwks
 from durable_streams_client.transport.session import HasSession
 from durable_streams_client.types import SubscriptionLeaseGrant
@@ -231,7 +232,7 @@ class WebhookReceiver:
 
     async def _fetch_keys(self) -> dict[str, Ed25519PublicKey]:
         if isinstance(self._key_source, str):
-            async with httpx.AsyncClient(headers={"user-agent": USER_AGENT}) as client:
+            async with httpx.AsyncClient(headers={"user-agent": USER_AGENT}, verify=default_ssl_context()) as client:
                 keys = decode_jwks((await client.get(self._key_source)).raise_for_status().content)
         else:
             session = self._key_source.session

@@ -32,6 +32,7 @@ from durable_streams_client.ai.proxies.multiplex_filter import (
 from durable_streams_client.ai.proxies.user_limits import BufferMeter, Usage, UserLimits
 from durable_streams_client.errors import UnavailableError
 from durable_streams_client.transport.clock import loop_time
+from durable_streams_client.transport.http.default_cas import default_ssl_context
 from durable_streams_client.transport.http.missing_route import MISSING_ROUTE_TEXT, MissingRouteDetector
 from durable_streams_client.transport.http.sse import split_events
 from durable_streams_client.transport.http.tls_reloader import TlsReloader
@@ -293,7 +294,7 @@ class ReadProxy:
         """
         client = self._client = self._client or httpx.AsyncClient(
             headers={"user-agent": USER_AGENT},
-            verify=self._tls_reloader.context if self._tls_reloader is not None else True,
+            verify=self._tls_reloader.context if self._tls_reloader is not None else default_ssl_context(),
             event_hooks={"request": [self._tls_reloader] if self._tls_reloader is not None else []},
             timeout=httpx.Timeout(10.0, read=READ_TIMEOUT_S),
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=100),

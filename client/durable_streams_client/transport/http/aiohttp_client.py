@@ -28,8 +28,8 @@ from durable_streams_client.transport.http.exchange import (
     ExchangeError,
     Request,
     StreamedResponse,
-    decode_headers,
     has_framing,
+    merge_headers,
 )
 from durable_streams_client.transport.http.forward_proxy import select_proxy
 from durable_streams_common.user_agent import USER_AGENT
@@ -77,7 +77,9 @@ class _Route(NamedTuple):
     """The scheme, the host in ASCII, and the port."""
     proxy: URL | None
     headers: Mapping[str, str]
-    """The ``Authorization`` header for the credentials in the URL, if it has any."""
+    """The credentials to send with each request."""
+    tunnel_headers: Mapping[str, str]
+    """The credentials to send with a CONNECT request to the proxy."""
 
 
 class AiohttpClient:
@@ -104,20 +106,22 @@ class AiohttpClient:
             sock_read=request.timeout_s,
             ceil_threshold=math.inf,
         )
+        target = quote(parts["target"], _URL_CHARACTERS, errors="surrogateescape")  # A redirect may have any bytes.
         self._session = self._session or self._create_session()
         try:
             response = await self._session.request(
                 request.method,
-                URL(route.origin + quote(parts["target"], _URL_CHARACTERS), encoded=True),
+                URL(route.origin + target, encoded=True),
                 headers=headers,
                 data=_Body(request.body) if has_body else None,
                 allow_redirects=False,
                 proxy=route.proxy,
+                proxy_headers=route.tunnel_headers,
                 timeout=timeout,
             )
         except _FAILURES as error:
             raise _convert_error(error) from None
-        response_headers = decode_headers(response.raw_headers)
+        response_headers = merge_headers(response.headers.items())
         coding = response_headers.get("transfer-encoding", "chunked")
         if coding.lower() != "chunked":  # aiohttp would return the body undecoded, or accept a truncated one.
             await _close(response)
@@ -153,13 +157,24 @@ class AiohttpClient:
 def _find_route(proxy_settings: Mapping[str, str], origin: str) -> _Route:
     try:
         url = URL(origin)
-        headers = {}
-        if url.user or url.password:
-            credentials = f"{url.user or ''}:{url.password or ''}".encode()
-            headers["authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
-        return _Route(str(url.origin()), select_proxy(url.origin(), proxy_settings), headers)
+        headers = _encode_credentials("authorization", url)
+        proxy = select_proxy(url.origin(), proxy_settings)
+        if proxy is None:
+            return _Route(str(url.origin()), None, headers, {})
+        proxy_headers = _encode_credentials("proxy-authorization", proxy)
+        if url.scheme == "https":
+            return _Route(str(url.origin()), proxy.origin(), headers, proxy_headers)
+        return _Route(str(url.origin()), proxy.origin(), headers | proxy_headers, {})
     except ValueError as error:
         raise ExchangeError(f"the URL of the server or its proxy is invalid: {error}", was_sent=False) from None
+
+
+def _encode_credentials(header: str, url: URL) -> dict[str, str]:
+    """Return the header for the credentials in a URL, if it has any. They are UTF-8; aiohttp would use Latin-1."""
+    if not url.user and not url.password:
+        return {}
+    credentials = f"{url.user or ''}:{url.password or ''}".encode()
+    return {header: f"Basic {base64.b64encode(credentials).decode()}"}
 
 
 async def _send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
@@ -177,6 +192,11 @@ async def _send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandler
 
 async def _iter_chunks(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
     try:
+        if response.content.at_eof():
+            # The body is empty, or a recorder such as vcrpy has read it. In that case, the response has kept it.
+            if body := await response.read():
+                yield body
+            return
         while chunk := await response.content.readany():
             yield chunk
     except _FAILURES as error:

@@ -6,7 +6,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from durable_streams_client.transport.http import bodies
-from durable_streams_client.transport.http.exchange import ExchangeError, Request, StreamedResponse, decode_headers
+from durable_streams_client.transport.http.exchange import ExchangeError, Request, StreamedResponse, merge_headers
 from durable_streams_client.types import AsgiApp
 from durable_streams_common.user_agent import USER_AGENT
 
@@ -59,6 +59,10 @@ def _create_scope(request: Request) -> dict[str, Any]:
     }
 
 
+def _decode_headers(start: Any) -> dict[str, str]:
+    return merge_headers((name.decode(), value.decode(errors="surrogateescape")) for name, value in start["headers"])
+
+
 class _BufferedCall:
     """One request, which runs in the caller's task until its response is complete."""
 
@@ -73,7 +77,7 @@ class _BufferedCall:
             raise ExchangeError("the application returned without a complete response")
         start, *parts = self._messages
         chunks = [] if scope["method"] == "HEAD" else [part.get("body", b"") for part in parts]
-        return StreamedResponse(start["status"], decode_headers(start["headers"]), bodies.iterate(chunks), self._close)
+        return StreamedResponse(start["status"], _decode_headers(start), bodies.iterate(chunks), self._close)
 
     async def _close(self) -> None:
         pass
@@ -105,7 +109,7 @@ class _StreamedCall:
         except asyncio.CancelledError:
             self._task.cancel()
             raise
-        return StreamedResponse(start["status"], decode_headers(start["headers"]), self._iter_chunks(), self._close)
+        return StreamedResponse(start["status"], _decode_headers(start), self._iter_chunks(), self._close)
 
     async def _iter_chunks(self) -> AsyncIterator[bytes]:
         while (message := await self._messages.get()) is not None:

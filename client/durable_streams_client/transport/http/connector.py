@@ -1,38 +1,27 @@
 """The pool of connections under an aiohttp session."""
 
 import asyncio
-import os
-import select
 import socket
 import ssl
-import sys
 from collections.abc import Callable
-from functools import cache
+from functools import partial
+from http.cookies import Morsel
 from typing import Any
-from weakref import WeakSet
 
 import aiohttp
-import certifi
 from aiohttp.abc import ResolveResult
+from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 
+from durable_streams_client.transport.http.default_cas import default_ssl_context
+from durable_streams_client.transport.http.pooled_protocol import PooledProtocol
+
 CONNECT_TIMEOUT_S = 5.0
-MAX_IDLE_S = 5.0
-"""The time after which an idle connection is closed."""
-_CERTIFI_BUNDLE = certifi.where()
+MAX_IDLE_S = 4.0
+"""The time after which an idle connection is closed.
 
-
-@cache
-def default_ssl_context() -> ssl.SSLContext:
-    """Return the default SSL context. Loading the CAs takes about 100 ms, so all clients share it."""
-    if file := os.environ.get("SSL_CERT_FILE"):  # noqa: TID251 - OpenSSL defines these variables.
-        context = ssl.create_default_context(cafile=file)
-    elif directory := os.environ.get("SSL_CERT_DIR"):  # noqa: TID251
-        context = ssl.create_default_context(capath=directory)
-    else:
-        context = ssl.create_default_context(cafile=_CERTIFI_BUNDLE)
-    context.set_alpn_protocols(["http/1.1"])
-    return context
+uvicorn, Node.js and Apache close theirs after 5 seconds. A write that crosses that close has an unknown outcome.
+"""
 
 
 class WithoutFinalizer:
@@ -57,8 +46,8 @@ class ServerRequest(aiohttp.ClientRequest):
 
     def update_cookies(self, cookies: Any) -> None:
         """Add the stored cookies, unless the caller has set the header. They could replace its credentials."""
-        if "cookie" not in self.headers:
-            super().update_cookies(cookies)
+        if cookies and "cookie" not in self.headers:
+            super().update_cookies({name: cookie for name, cookie in cookies.items() if _is_sendable(cookie)})
 
     async def send(self, conn: Connection) -> aiohttp.ClientResponse:
         """Start to write the request."""
@@ -84,23 +73,20 @@ class Connector(WithoutFinalizer, aiohttp.TCPConnector):
             limit=max_connections or 0, keepalive_timeout=MAX_IDLE_S, resolver=_Resolver(), use_dns_cache=False
         )
         self._get_server_context = get_ssl_context
-        self._used_protocols: WeakSet[Any] = WeakSet()
+        self._factory = partial[ResponseHandler](PooledProtocol, loop=asyncio.get_running_loop())
 
     async def connect(self, req: aiohttp.ClientRequest, traces: Any, timeout: aiohttp.ClientTimeout) -> Connection:  # noqa: ASYNC109
-        """Return a connection that the server has not closed.
-
-        An event loop that was blocked has not yet seen the end of an idle connection. A write on that connection would
-        have an unknown outcome.
-        """
+        """Return the idle connection that was used last, or a new one. The surplus of a burst can then expire."""
         while True:
+            if idle := self._conns.get(req.connection_key):
+                idle.rotate(1)  # aiohttp appends on the right, and takes from the left.
             connection = await super().connect(req, traces, timeout)
-            transport = connection.transport
-            if transport is None or connection.protocol not in self._used_protocols:
-                self._used_protocols.add(connection.protocol)
+            protocol = connection.protocol
+            assert isinstance(protocol, PooledProtocol)
+            if protocol.stop_idling():
+                connection.add_callback(partial(protocol.start_idling, MAX_IDLE_S))
                 return connection
-            if not _is_readable(transport.get_extra_info("socket").fileno()):
-                return connection
-            transport.abort()
+            protocol.abort()
             connection.close()
 
     def _get_ssl_context(self, req: aiohttp.ClientRequest) -> ssl.SSLContext | None:
@@ -126,9 +112,7 @@ class _Resolver(aiohttp.ThreadedResolver):
             raise socket.gaierror(socket.EAI_AGAIN, f"the lookup of {host} timed out") from None
 
 
-def _is_readable(descriptor: int) -> bool:
-    if sys.platform == "win32":
-        return bool(select.select([descriptor], [], [], 0)[0])
-    poll = select.poll()  # ``select`` rejects descriptors above 1023.
-    poll.register(descriptor, select.POLLIN)
-    return bool(poll.poll(0))
+def _is_sendable(cookie: Morsel[str]) -> bool:
+    """Return whether aiohttp can send a cookie as it was set. RFC 6265 allows only printable ASCII."""
+    text = cookie.key + cookie.coded_value
+    return text.isascii() and text.isprintable()

@@ -63,16 +63,12 @@ class HttpClient(Protocol):
         ...
 
 
-def decode_headers(raw_headers: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
+def merge_headers(fields: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Return a response's headers by lower-case name. The values of a repeated header are joined with commas."""
     headers: dict[str, str] = {}
-    for raw_name, raw_value in raw_headers:
-        name = raw_name.decode("latin-1").lower()
-        try:
-            value = raw_value.decode()
-        except UnicodeDecodeError:
-            value = raw_value.decode("latin-1")
-        value = value.rstrip(" \t")
+    for field_name, field_value in fields:
+        name = field_name.lower()
+        value = field_value.rstrip(" \t")
         headers[name] = f"{headers[name]}, {value}" if name in headers else value
     return headers
 

@@ -1,6 +1,7 @@
 """The choice of a forward proxy by ``HTTP_PROXY``, ``HTTPS_PROXY``, ``ALL_PROXY`` and ``NO_PROXY``."""
 
 from collections.abc import Mapping
+from ipaddress import ip_address, ip_network
 
 from yarl import URL
 
@@ -32,7 +33,17 @@ def _is_exempt(origin: URL, exemption: str) -> bool:
     scheme, _, address = exemption.rpartition("://")
     if scheme not in ("", "all", origin.scheme):
         return False
+    if _is_in_range(str(origin.host), address):
+        return True
     pattern = address.partition("/")[0]
     suffix = "." + pattern.lstrip("*.")
     names = (str(origin.host), str(origin.host_subcomponent), f"{origin.host_subcomponent}:{origin.port}")
     return pattern == "*" or any(name == pattern or name.endswith(suffix) for name in names)
+
+
+def _is_in_range(host: str, address_range: str) -> bool:
+    """Return whether the host is an IP address in a range such as ``10.0.0.0/8``. A name is not resolved."""
+    try:
+        return ip_address(host) in ip_network(address_range, strict=False)
+    except ValueError:
+        return False

@@ -25,7 +25,7 @@ from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import bodies, codec, sse
 from durable_streams_client.transport.http.aiohttp_client import AiohttpClient
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
-from durable_streams_client.transport.http.connector import default_ssl_context
+from durable_streams_client.transport.http.default_cas import default_ssl_context
 from durable_streams_client.transport.http.exchange import ExchangeError, HttpClient, Request
 from durable_streams_client.transport.http.missing_ca import MissingCaDetector
 from durable_streams_client.transport.http.missing_route import MISSING_ROUTE_TEXT, MissingRouteDetector
@@ -591,12 +591,17 @@ class HttpTransport:
         return cause
 
     async def check_connection(self, timeout_s: float) -> None:
-        """Send an OPTIONS request, which needs no token or leader."""
-        try:
-            await self._attempt("OPTIONS", "", [], b"", None, loop_time() + timeout_s)
-        except DurableStreamError as error:
-            if find_advice(str(error)):
-                raise
+        """Send an OPTIONS request, which needs no token or leader, to each server until one responds."""
+        failures = []
+        for _ in self._bases:  # A failed attempt moves on to the next server.
+            try:
+                await self._attempt("OPTIONS", "", [], b"", None, loop_time() + timeout_s)
+            except DurableStreamError as error:
+                if find_advice(str(error)):
+                    failures.append(error)
+                    continue
+            return
+        raise failures[-1]
 
     def _check_open(self) -> None:
         if self._closed:

@@ -1,94 +1,42 @@
-"""The HTTP transport on real sockets: the outcome of each failure, the bytes of a request, and the pool."""
+"""The HTTP transport on real sockets: the outcome of each failure, the bytes of a request, and proxies."""
 
 import asyncio
 import base64
 import contextlib
-import gc
 import gzip
 import socket
 import ssl
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from pathlib import Path
 
-import certifi
+import aiohttp
 import pytest
 
 from durable_streams_client import Client, DurableStreamError, OutcomeUnknownError, Tls, UnavailableError
-from durable_streams_client.transport.http import bodies, connector
+from durable_streams_client.transport.http import bodies
 from durable_streams_client.transport.http.aiohttp_client import AiohttpClient
 from durable_streams_client.transport.http.exchange import ExchangeError, Request, StreamedResponse
 from durable_streams_client.transport.http.redirects import RedirectingClient
 from durable_streams_common.user_agent import USER_AGENT
+from tests.client.transport.http.socket_server import (
+    CLOSE,
+    RESET,
+    SILENCE,
+    STORED,
+    UNFINISHED,
+    Server,
+    connect,
+    fetch,
+    server_context,
+    serving,
+)
 from tests.cluster.http_server.harness import wait_until
 from tests.support.certificates import CertificateAuthority
 
 pytestmark = pytest.mark.loop("asyncio", timeout_s=60)
-
-STORED = b"HTTP/1.1 204 No Content\r\ncontent-type: a/b\r\nstream-next-offset: 1\r\n\r\n"
-UNFINISHED = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nx"
-SILENCE = b""
-CLOSE = None
-
-
-class Server:
-    """A server that sends the scripted responses, and then ``STORED``."""
-
-    def __init__(self, *responses: bytes | None) -> None:
-        self.url = ""
-        self.heads: list[bytes] = []
-        self.writers: list[asyncio.StreamWriter] = []
-        self.closed_count = 0
-        self._responses = list(responses)
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.writers.append(writer)
-        with contextlib.suppress(asyncio.IncompleteReadError, OSError):
-            while True:
-                head = await reader.readuntil(b"\r\n\r\n")
-                length = head.lower().partition(b"content-length: ")[2].partition(b"\r")[0]
-                await reader.readexactly(int(length or 0))
-                self.heads.append(head)
-                response = self._responses.pop(0) if self._responses else STORED
-                if response is None:
-                    break
-                writer.write(response)
-        self.closed_count += 1
-        writer.close()
-
-
-@contextlib.asynccontextmanager
-async def serving(*responses: bytes | None, tls: ssl.SSLContext | None = None) -> AsyncIterator[Server]:
-    server = Server(*responses)
-    async with await asyncio.start_server(server.serve, "127.0.0.1", 0, ssl=tls, backlog=512) as listener:
-        server.url = f"{'https' if tls else 'http'}://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-        yield server
-        await wait_until(lambda: server.closed_count == len(server.writers))
-
-
-def connect(max_connections: int | None = None) -> contextlib.aclosing[AiohttpClient]:
-    return contextlib.aclosing(AiohttpClient(connector.default_ssl_context, max_connections))
-
-
-async def fetch(client: AiohttpClient, url: str, method: str = "GET", body: bytes = b"", wait_s: float = 50) -> bytes:
-    async with contextlib.aclosing(await client.send(Request(method, url, [], body, wait_s))) as response:
-        return await bodies.read(response)
-
-
-def server_context(authority: CertificateAuthority) -> ssl.SSLContext:
-    files = authority.files("server")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.certificate, files.key)
-    return context
-
-
-@pytest.fixture(autouse=True)
-def _without_proxy_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("http_proxy", "https_proxy", "all_proxy", "no_proxy"):
-        monkeypatch.delenv(name, raising=False)
-        monkeypatch.delenv(name.upper(), raising=False)
 
 
 # ------------------------------------------------------------------------------------------------------------- outcomes
@@ -152,7 +100,7 @@ async def test_request_on_reused_connection_is_not_repeated(method: str) -> None
     assert len(server.heads) == 2
 
 
-@pytest.mark.parametrize("response", [CLOSE, SILENCE, UNFINISHED, b"nonsense\r\n\r\n"])
+@pytest.mark.parametrize("response", [CLOSE, RESET, SILENCE, UNFINISHED, b"nonsense\r\n\r\n"])
 async def test_write_without_complete_response_has_unknown_outcome(response: bytes | None) -> None:
     async with serving(STORED, response) as server, Client(server.url) as client:
         await client.stream("s").delete()
@@ -202,6 +150,24 @@ async def test_does_not_follow_redirect() -> None:
             await client.stream("s").delete()
 
 
+@pytest.mark.parametrize("status", [b"502 Bad Gateway", b"307 Moved"])
+@pytest.mark.parametrize("method", ["PUT", "DELETE", "POST", "PATCH"])
+async def test_write_is_sent_once_after_error_or_redirect(method, status):
+    response = b"HTTP/1.1 %b\r\nlocation: /other\r\ncontent-length: 0\r\n\r\n" % status
+    async with serving(STORED, response) as server, connect() as client:
+        await fetch(client, server.url)
+        await fetch(client, server.url, method, b"x")
+    assert len(server.heads) == 2
+
+
+async def test_follows_redirect_with_its_bytes():
+    redirect = b"HTTP/1.1 307 Moved\r\nlocation: /\xe9/\xc3\xa9\r\ncontent-length: 0\r\n\r\n"
+    async with serving(redirect) as server, connect() as client:
+        response = await RedirectingClient(client).send(Request("GET", server.url, [], b"", 50))
+        await response.aclose()
+    assert server.heads[1].startswith(b"GET /%E9/%C3%A9 ")
+
+
 async def test_rejects_redirect_without_host() -> None:
     redirect = b"HTTP/1.1 307 Moved\r\nlocation: https:other\r\ncontent-length: 0\r\n\r\n"
     async with serving(redirect) as server, connect() as client:
@@ -241,7 +207,7 @@ async def test_accepts_large_repeated_and_non_ascii_headers() -> None:
     async with serving(head) as server, connect() as client:
         response = await client.send(Request("GET", server.url, [], b"", 50))
         await response.aclose()
-    assert response.headers == {"large": "x" * 90_000, "a": "é, é"}
+    assert response.headers == {"large": "x" * 90_000, "a": "\udce9, é"}
 
 
 @pytest.mark.parametrize("coding", [b"identity", b"gzip, chunked"])
@@ -258,6 +224,31 @@ async def test_returns_cookie_unchanged(cookie: bytes) -> None:
         await fetch(client, server.url)
         await fetch(client, server.url)
     assert b"\r\nCookie: %b\r\n" % cookie in server.heads[1]
+
+
+@pytest.mark.parametrize("value", ["Łódź".encode(), "é".encode(), b"\xe9", b'"a\\012b"', b"a\tb"])
+@pytest.mark.parametrize("body", [b"", b"x"])
+async def test_cookie_is_sent_unchanged_or_omitted(value, body):
+    response = b"HTTP/1.1 204 OK\r\nset-cookie: city=%b\r\nset-cookie: node=1\r\n\r\n" % value
+    async with serving(response) as server, connect() as client:
+        await fetch(client, server.url)
+        await fetch(client, server.url, "POST", body, wait_s=5)
+    cookies = server.heads[1].partition(b"Cookie: ")[2].partition(b"\r")[0].split(b"; ")
+    assert set(cookies) - {b"city=" + value} == {b"node=1"}
+
+
+async def test_returns_body_that_recorder_has_read(monkeypatch):
+    send = aiohttp.ClientSession._request
+
+    async def record(*args, **options):
+        response = await send(*args, **options)
+        await response.read()
+        return response
+
+    monkeypatch.setattr(aiohttp.ClientSession, "_request", record)
+    async with serving(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nhello") as server, connect() as client:
+        assert await fetch(client, server.url) == b"hello"
+        assert await fetch(client, server.url) == b""
 
 
 async def test_stored_cookie_does_not_replace_that_of_caller() -> None:
@@ -319,41 +310,6 @@ async def test_long_response_has_neither_total_timeout_nor_line_limit(monkeypatc
                         await anext(response.chunks)
 
 
-# ----------------------------------------------------------------------------------------------------------------- pool
-
-
-async def test_reuses_connections_up_to_the_limit_and_shares_cookies() -> None:
-    async with serving(b"HTTP/1.1 204 OK\r\nset-cookie: node=1\r\n\r\n") as server, connect(3) as client:
-        await asyncio.gather(*(fetch(client, server.url) for _ in range(20)))
-        await fetch(client, server.url)
-    assert len(server.writers) == 3
-    assert b"node=1" in server.heads[-1]
-
-
-async def test_pool_without_limit_exceeds_the_default_of_aiohttp() -> None:
-    async with serving(*[UNFINISHED] * 150) as server, connect() as client:
-        responses = await asyncio.gather(*(client.send(Request("GET", server.url, [], b"", 50)) for _ in range(150)))
-        for response in responses:
-            await response.aclose()
-    assert len(server.writers) == 150
-
-
-async def test_closes_idle_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connector, "MAX_IDLE_S", 0.01)
-    async with serving() as server, connect() as client:
-        await fetch(client, server.url)
-        await wait_until(lambda: server.closed_count == 1)
-
-
-async def test_unclosed_client_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    async with serving() as server:
-        await Client(server.url).stream("s").delete()
-        await asyncio.sleep(0)  # The loop releases the request's task.
-        gc.collect()
-        server.writers[0].close()
-    assert "Unclosed" not in caplog.text
-
-
 @pytest.mark.integration
 async def test_first_request_imports_nothing() -> None:
     """A fork during an import in another thread would deadlock the child."""
@@ -383,14 +339,14 @@ async def test_uses_proxy_without_thread_or_netrc(
     monkeypatch.setenv("NETRC", str(tmp_path / "netrc"))
     threads = set(threading.enumerate())
     async with serving() as proxy, serving() as server:
-        monkeypatch.setenv(variable, proxy.url.replace("http://", "user:pass@"))
+        monkeypatch.setenv(variable, proxy.url.replace("http://", "usér:p%C5%81%40@"))
         async with Client(server.url) as client:
             await client.stream("a b").delete()
             await client.stream("a b").delete()
     assert len(proxy.heads) == 2
     for head in proxy.heads:
         assert head.startswith(f"DELETE {server.url}/v1/stream/a%20b ".encode())
-        assert b"Proxy-Authorization: Basic %b" % base64.b64encode(b"user:pass") in head
+        assert b"proxy-authorization: Basic %b" % base64.b64encode("usér:pŁ@".encode()) in head
         assert b"\nauthorization" not in head.lower()
     assert set(threading.enumerate()) <= threads
 
@@ -408,23 +364,15 @@ async def test_tunnels_tls_through_proxy(monkeypatch: pytest.MonkeyPatch, tmp_pa
 
     async with await asyncio.start_server(tunnel, "127.0.0.1", 0) as proxy:
         address = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        monkeypatch.setenv("HTTPS_PROXY", address)
+        monkeypatch.setenv("HTTPS_PROXY", f"me:Łódź@{address}")
         async with Client(f"https://{address}", token="secret", tls=Tls(str(authority.ca))) as client:
             await client.stream("s").delete()
         await wait_until(lambda: server.closed_count == 1)
     assert tunnels[0].startswith(f"CONNECT {address} ".encode())
     assert b"secret" not in tunnels[0]
     assert b"secret" in server.heads[0]
-
-
-@pytest.mark.parametrize("variable", ["SSL_CERT_FILE", "unrelated"])
-def test_default_cas_are_those_of_certifi(variable: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    ca = str(CertificateAuthority(tmp_path).ca)
-    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
-    monkeypatch.delenv("SSL_CERT_DIR", raising=False)
-    monkeypatch.setenv(variable, ca)
-    expected = ssl.create_default_context(cafile=ca if variable == "SSL_CERT_FILE" else certifi.where())
-    assert connector.default_ssl_context.__wrapped__().get_ca_certs() == expected.get_ca_certs()
+    assert b"proxy-authorization: Basic %b" % base64.b64encode("me:Łódź".encode()) in tunnels[0]
+    assert b"proxy-authorization" not in server.heads[0].lower()
 
 
 async def test_verifies_certificate_after_gevent_replaces_the_context_class(

@@ -54,6 +54,23 @@ async def test_unknown_outcome_is_not_resent_but_changes_url() -> None:
     assert sorted(hosts) == ["a", "b"]
 
 
+async def test_connection_check_tries_every_url():
+    hosts = []
+    transport = create_transport(httpx.ConnectError("All connection attempts failed"), hosts)
+    await transport.check_connection(3)
+    await transport.aclose()
+    assert sorted(hosts) == ["a", "b"]
+
+
+async def test_connection_check_fails_if_every_url_is_dead():
+    respond = Mock(side_effect=httpx.ConnectError("All connection attempts failed"))
+    transport = connect(respond)
+    with pytest.raises(UnavailableError, match="start a node"):
+        await transport.check_connection(3)
+    await transport.aclose()
+    assert respond.call_count == 2
+
+
 def test_rejects_urls_with_different_paths() -> None:
     with pytest.raises(ValueError, match="same path"):
         Client("http://a/one,http://b/two")

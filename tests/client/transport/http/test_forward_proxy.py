@@ -23,6 +23,12 @@ from durable_streams_client.transport.http.forward_proxy import select_proxy
         ("https://a.test", "http://a.test", False),
         ("http://127.0.0.1:1", "localhost,127.0.0.1", True),
         ("http://[::1]:1", "::1", True),
+        ("http://127.0.0.1:1", "localhost,127.0.0.0/8", True),
+        ("http://10.2.3.4", "10.9.9.9/8", True),
+        ("http://11.2.3.4", "10.0.0.0/8", False),
+        ("http://10.a.test", "10.0.0.0/8", False),
+        ("http://10.2.3.4", "10.0.0.0/99", False),
+        ("http://[fd00::5]:1", "10.0.0.0/8,FD00::/8", True),
     ],
 )
 def test_applies_no_proxy(origin: str, no_proxy: str, is_exempt: bool) -> None:
