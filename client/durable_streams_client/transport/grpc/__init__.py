@@ -7,5 +7,6 @@
 - ``routing``: the choice of a shard and a node.
 - ``discovery``: the watch on the deployment's nodes, shards and leaders.
 - ``liveness``: heartbeats and the limit on silence.
+- ``turn_timer``: timeouts that allow for a busy event loop.
 - ``codec``: protobuf conversion and error mapping.
 """
