@@ -37,7 +37,7 @@ from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.http.codec import quote_path
 from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
-from durable_streams_client.types import START, HeadResult, Offset, is_json
+from durable_streams_client.types import START, CreateResult, HeadResult, Offset, is_json
 
 APPEND_BYTES = 64 * 1024
 CONCURRENT_STREAMS = 8
@@ -196,8 +196,8 @@ async def _copy(
     return _build_record(target.path, copied_bytes, pages[-1].next_offset, offset)
 
 
-async def _create_like(target: Stream, source: HeadResult) -> None:
-    await target.create(
+async def _create_like(target: Stream, source: HeadResult) -> CreateResult:
+    return await target.create(
         content_type=source.content_type,
         ttl_s=source.ttl_s if source.expires_at_ms is None else None,
         expires_at_ms=source.expires_at_ms,
@@ -234,8 +234,10 @@ class _StreamCopier:
         except errors.StreamNotFoundError:
             if self._source_offset != START:
                 raise  # The target was deleted during the comparison.
-            await _create_like(self._target, info)
-            offset = await self._verify_target(info)  # Another run may have created it first.
+            created = await _create_like(self._target, info)
+            offset = created.next_offset
+            if created.existed:  # Another run may have created it first, and appended to it.
+                offset = await self._verify_target(info)
         json_stream = is_json(info.content_type)
         markers = MarkerWriter(self._target, offset)
         copied_bytes = 0

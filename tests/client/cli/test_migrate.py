@@ -160,6 +160,39 @@ def test_delayed_append_of_earlier_run_is_not_duplicated(
     assert migration.target.stream(path).read().data == b"once"
 
 
+def test_does_not_read_stream_that_it_has_created(
+    migration: Migration, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    migration.source.stream(path).create(content_type=TEXT, body="data")
+    head = Stream.head
+    lookups = []
+
+    async def record(stream: Stream) -> object:
+        lookups.append(stream.path)
+        return await head(stream)
+
+    monkeypatch.setattr(Stream, "head", record)
+    assert migration.run(path) == 0
+    assert lookups == [path, path], "one lookup on each server"
+
+
+@pytest.mark.parametrize(("written", "status", "expected"), [("on", 0, "once"), ("once", 0, "once"), ("x", 1, "x")])
+def test_verifies_stream_that_another_run_has_just_created(
+    migration: Migration, path: str, monkeypatch: pytest.MonkeyPatch, written: str, status: int, expected: str
+) -> None:
+    migration.source.stream(path).create(content_type=TEXT, body="once")
+    create = Stream.create
+
+    async def create_after_other_run(stream: Stream, **options: Any) -> object:
+        await create(stream, **options)
+        await stream.append(written)
+        return await create(stream, **options)
+
+    monkeypatch.setattr(Stream, "create", create_after_other_run)
+    assert migration.run(path) == status
+    assert migration.target.stream(path).read().text() == expected
+
+
 def test_appends_end_at_character_boundaries(migration: Migration, path: str) -> None:
     migration.source.stream(path).create(content_type=TEXT, body="\u20ac" * APPEND_BYTES)
     assert migration.run(path) == 0
