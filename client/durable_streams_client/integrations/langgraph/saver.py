@@ -1,5 +1,6 @@
 """The checkpointer: LangGraph's interface, and the serialization of its values."""
 
+import contextlib
 import random
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextvars import ContextVar
@@ -306,7 +307,8 @@ class DurableStreamsSaver(BaseCheckpointSaver[Any]):
             if (thread := await self._threads.open(thread_id)) is None:
                 continue
             items = thread.scan(scope.get("checkpoint_ns"), scope.get("checkpoint_id"), before_id)
-            with self._threads.keep_alive(thread_id):
+            # The scan reads as the caller iterates. A thread that is deleted meanwhile has no more checkpoints.
+            with self._threads.keep_alive(thread_id), contextlib.suppress(StreamNotFoundError):
                 async for stored, writes in items:
                     metadata = self.serde.loads_typed(stored.metadata)
                     if all(metadata.get(key) == value for key, value in (required or {}).items()):

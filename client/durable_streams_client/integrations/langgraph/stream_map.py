@@ -9,6 +9,7 @@ bit ``b``. All keys are reachable from the newest node, which is the root. There
   so an update is atomic. The first record of the stream is a chunk that holds the map's name (the thread ID).
 """
 
+import heapq
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
@@ -26,6 +27,7 @@ MAX_NODE_VALUE_BYTES = 8 * 1024
 """A larger value is stored in chunks, because lookups of other keys read the node too."""
 _SAME_BATCH: Offset = ""
 """The address by which a node refers to its own batch, whose offset is unknown until it has been appended."""
+_INVERTED_BITS = str.maketrans("01", "10")
 
 Blob = bytes | list[Offset]
 """Data, or the addresses of the chunks that hold it."""
@@ -79,21 +81,29 @@ class StreamMap:
         """Return the name with which the map was created."""
         return bytes(ormsgpack.unpackb(await self._log.read_first())["data"])
 
-    async def scan(self, prefix: bytes, below: bytes | None = None) -> AsyncIterator[tuple[bytes, bytes]]:
-        """Yield the entries whose keys start with ``prefix`` and are less than ``below``, in descending order."""
+    async def scan(
+        self, prefix: bytes, below: bytes | None = None, *, skip_bytes: int = 0
+    ) -> AsyncIterator[tuple[bytes, bytes]]:
+        """Yield the entries whose keys start with ``prefix`` and are less than ``below``, in descending order.
+
+        The range and the order ignore the first ``skip_bytes`` of each key, except that those bytes break ties. Before
+        it yields the first entry, the scan reads at least one node for each distinct value of those bytes.
+        """
         if self._root is None:
             return
         low = _to_bits(prefix)
         high = _to_bits(below) if below is not None else None
+        skip_bits = 8 * skip_bytes
 
         def is_in_range(bits: str) -> bool:
             """Return whether a key that starts with ``bits`` can be in the range."""
             return (bits.startswith(low) or low.startswith(bits)) and (high is None or bits < high)
 
-        # Each item is a node to yield or a subtree to expand, with the bits that all its keys start with.
-        stack: list[tuple[str, _Node | _Pointer]] = [("", self._root)]
-        while stack:
-            start, item = stack.pop()
+        # Each item is a node to yield or a subtree to expand, with its rank and the bits that all its keys start with.
+        # Ranks are inverted bits, so greater keys come first, and a subtree comes before any key that it could hold.
+        heap: list[tuple[str, str, _Node | _Pointer]] = [("", "", self._root)]
+        while heap:
+            _, start, item = heapq.heappop(heap)
             if isinstance(item, _Node):
                 if item.value:
                     yield item.key, await self.load(item.value)
@@ -105,7 +115,12 @@ class StreamMap:
                 if bit >= len(start):
                     flipped = "1" if bits[bit] == "0" else "0"
                     parts[bits[:bit] + flipped] = (address, index)
-            stack += [(part, parts[part]) for part in sorted(filter(is_in_range, parts))]
+            for part, child in parts.items():
+                compared = part[skip_bits:]
+                if is_in_range(compared):
+                    tie_breaker = part[:skip_bits] if child is node else ""
+                    rank = (compared + tie_breaker).translate(_INVERTED_BITS)
+                    heapq.heappush(heap, (rank, part, child))
 
     async def has_held(self, key: bytes) -> bool:
         """Return whether the key has a value, or had one earlier."""

@@ -106,18 +106,14 @@ class Thread:
         self._held_keys: set[bytes] = set()
         """The anchors that were found. The writes of a batch usually share theirs."""
 
-    async def scan(
+    def scan(
         self, namespace: str | None = None, checkpoint_id: str | None = None, before_id: str | None = None
     ) -> AsyncIterator[tuple[StoredCheckpoint, list[Write]]]:
         """Yield checkpoints with their pending writes, newest first. None selects every namespace or ID."""
-        if namespace is not None:
-            prefix = _key_prefix(namespace, checkpoint_id) if checkpoint_id else _hash(namespace)
-            async for item in self._scan(prefix, _key_prefix(namespace, before_id) if before_id else None):
-                yield item
-            return
-        for stored, writes in sorted([item async for item in self._scan(b"")], key=lambda i: i[0].id, reverse=True):
-            if (not checkpoint_id or stored.id == checkpoint_id) and (not before_id or stored.id < before_id):
-                yield stored, writes
+        start = b"" if namespace is None else _hash(namespace)
+        prefix = start + _encode_id(checkpoint_id) if checkpoint_id else start
+        below = start + _encode_id(before_id) if before_id else None
+        return self._scan(prefix, below, skip_bytes=_HASH_BYTES if namespace is None else 0)
 
     async def scan_ancestors(
         self, stored: StoredCheckpoint, channels: Collection[str]
@@ -211,10 +207,10 @@ class Thread:
             self.put(replace(stored, values=values))
 
     async def _scan(
-        self, prefix: bytes, below: bytes | None = None
+        self, prefix: bytes, below: bytes | None = None, *, skip_bytes: int = 0
     ) -> AsyncIterator[tuple[StoredCheckpoint, list[Write]]]:
         writes: dict[bytes, list[Write]] = {}
-        async for key, value in self._entries.scan(prefix, below):
+        async for key, value in self._entries.scan(prefix, below, skip_bytes=skip_bytes):
             checkpoint_key = key[:-_HASH_BYTES]
             if key.endswith(_CHECKPOINT_SUFFIX):
                 yield StoredCheckpoint(**ormsgpack.unpackb(value)), sorted(writes.pop(checkpoint_key, []))
@@ -417,8 +413,12 @@ def _now_id() -> str:
 
 
 def _key_prefix(namespace: str, checkpoint_id: str) -> bytes:
+    return _hash(namespace) + _encode_id(checkpoint_id)
+
+
+def _encode_id(checkpoint_id: str) -> bytes:
     # The escape and the terminator preserve the order of IDs, and keep one ID from being a prefix of another.
-    return _hash(namespace) + _encode(checkpoint_id).replace(b"\0", b"\0\xff") + b"\0\0"
+    return _encode(checkpoint_id).replace(b"\0", b"\0\xff") + b"\0\0"
 
 
 def _checkpoint_key(namespace: str, checkpoint_id: str) -> bytes:

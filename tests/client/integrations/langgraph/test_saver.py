@@ -15,7 +15,7 @@ import pytest
 from langgraph.checkpoint.base import empty_checkpoint
 
 from durable_streams_client import Client, sync
-from durable_streams_client.integrations.langgraph import DurableStreamsSaver
+from durable_streams_client.integrations.langgraph import DurableStreamsSaver, record_log
 from tests.client.integrations.langgraph.conftest import Network
 
 
@@ -105,6 +105,54 @@ def test_long_history_is_neither_read_nor_repeated(
     assert saver.get_tuple(config(namespace="new")) is None
     assert network.reads <= 8
     assert next(client.list()).size_bytes < 2 * len(document)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({}, [59, 58]), ({"before": {"configurable": {"checkpoint_id": "058"}}}, [57, 56])],
+)
+def test_listing_of_all_namespaces_stops_reading_at_its_limit(
+    client: sync.Client, network: Network, monkeypatch: pytest.MonkeyPatch, options: Any, expected: list[int]
+) -> None:
+    monkeypatch.setattr(record_log, "MAX_SEGMENT_BYTES", 0)  # Each record needs its own read.
+    for step in range(60):
+        checkpoint = {**empty_checkpoint(), "id": f"{step:03}"}
+        DurableStreamsSaver(client).put(config(namespace=f"ns{step % 3}"), checkpoint, {"step": step}, {})
+    network.reads = 0
+    listed = DurableStreamsSaver(client).list({"configurable": {"thread_id": "t"}}, limit=2, **options)
+    assert [item.metadata["step"] for item in listed] == expected
+    assert network.reads <= 10
+
+
+def test_listing_merges_namespaces_by_checkpoint_id(saver: DurableStreamsSaver) -> None:
+    rng = random.Random(0)
+    ids = ["1", "10", "2", "2\0", "21", "\u00e9"]
+    stored = rng.sample([(checkpoint_id, namespace) for checkpoint_id in ids for namespace in ("", "a", "b", "c")], 16)
+    for checkpoint_id, namespace in stored:
+        saved = saver.put(config(namespace=namespace), {**empty_checkpoint(), "id": checkpoint_id}, {}, {})
+        saver.put_writes(saved, [("origin", [checkpoint_id, namespace])], "task")
+
+    def assert_lists(expected: list[tuple[str, str]], before: Any = None, **scope: str) -> None:
+        items = list(saver.list({"configurable": {"thread_id": "t", **scope}}, before=before))
+        listed = [(item.checkpoint["id"], item.config["configurable"]["checkpoint_ns"]) for item in items]
+        assert sorted(listed) == sorted(expected)
+        assert listed == sorted(listed, key=operator.itemgetter(0), reverse=True)
+        assert [item.pending_writes for item in items] == [[("task", "origin", list(each))] for each in listed]
+
+    assert_lists(stored)
+    for bound in [*ids, "0", "15"]:
+        assert_lists([each for each in stored if each[0] == bound], checkpoint_id=bound)
+        assert_lists([each for each in stored if each[0] < bound], {"configurable": {"checkpoint_id": bound}})
+
+
+def test_threads_can_be_deleted_while_they_are_listed(client: sync.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(record_log, "MAX_SEGMENT_BYTES", 0)
+    for thread_id in "aaabbb":
+        put(DurableStreamsSaver(client), config(thread_id))
+    saver = DurableStreamsSaver(client)
+    for item in saver.list(None):
+        saver.delete_thread(item.config["configurable"]["thread_id"])
+    assert list(client.list()) == []
 
 
 def test_values_larger_than_one_append_are_split(saver: DurableStreamsSaver) -> None:
