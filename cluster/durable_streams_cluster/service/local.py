@@ -279,7 +279,7 @@ class LocalStreamService:
             await asyncio.sleep(0)  # Also before the first slice, or a burst of short listings would never yield.
             await self._prefetcher.load(plan_listing(prefix, after, descending=descending))
             count = LIST_SLICE if forks_of else min(limit - len(infos), LIST_SLICE)
-            paths = self._view.paths(prefix, after, count, descending=descending)
+            paths = self._view.load_paths(prefix, after, count, descending=descending)
             await self._prefetcher.load_all(plan_stream(self._view, path) for path in paths)
             for path in paths:
                 is_hidden = path.startswith(RESERVED_PREFIX) and not prefix.startswith(RESERVED_PREFIX)

@@ -117,7 +117,7 @@ class StreamScanner:
             return []
         prefix = self._prefixes[self._prefix_index]
         await self._prefetcher.load(plan_listing(prefix, self._last_path))
-        paths = self._view.paths(prefix, self._last_path, STREAMS_PER_ROUND)
+        paths = self._view.load_paths(prefix, self._last_path, STREAMS_PER_ROUND)
         prefix_may_have_more = len(paths) == STREAMS_PER_ROUND
         if prefix_may_have_more:
             self._last_path = paths[-1]

@@ -429,6 +429,11 @@ def listing_value(slot: int, stream_id: int) -> bytes:
     return _LISTING_VALUE.pack(slot, stream_id)
 
 
+def decode_listing_value(value: bytes) -> StreamRef:
+    """Decode the value of a listing index entry, or raise ``CorruptData``."""
+    return StreamRef(*_unpack(_LISTING_VALUE, value, "listing value"))
+
+
 def usage(epoch: int, owner: str) -> bytes:
     """Return the key of an owner's storage usage."""
     return b"A" + _U32.pack(epoch) + owner.encode()

@@ -560,11 +560,28 @@ class StreamReader:
             return record.start + record.boundaries[index] if index < len(record.boundaries) else record.end, cluster_ms
         return None
 
-    def paths(self, prefix: str, after: str, limit: int, *, descending: bool = False) -> list[str]:
+    def paths(self, prefix: str, after: str, limit: int) -> list[str]:
         """Return up to ``limit`` paths that start with ``prefix``, sorted and starting after ``after``."""
+        return [path for path, _ in islice(self._scan_listing(prefix, after, descending=False), limit)]
+
+    def load_paths(self, prefix: str, after: str, limit: int, *, descending: bool = False) -> list[str]:
+        """Return paths like ``paths``, and cache the stream at each one for a caller that will look them up.
+
+        Path keys are spread over all slots. The listing index has the same information, and is read sequentially.
+        """
+        paths = []
+        for path, value in islice(self._scan_listing(prefix, after, descending=descending), limit):
+            if path not in self._paths:
+                _cache_put(self._paths, path, keys.decode_listing_value(value))
+            paths.append(path)
+        return paths
+
+    def _scan_listing(self, prefix: str, after: str, *, descending: bool) -> Iterator[tuple[str, bytes]]:
         start, end = keys.listing_range(prefix, after, descending=descending)
-        entries = (keys.parse_listing(key) for key, _ in self._kv.scan(_DATA, start, end, reverse=descending))
-        return list(islice((path for path, epoch in entries if epoch == self.epoch), limit))
+        for key, value in self._kv.scan(_DATA, start, end, reverse=descending):
+            path, epoch = keys.parse_listing(key)
+            if epoch == self.epoch:
+                yield path, value
 
     def switch_epoch(self, epoch: int) -> None:
         """Switch to the state of install epoch ``epoch`` and clear the caches."""

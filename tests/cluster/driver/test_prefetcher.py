@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -111,6 +111,23 @@ async def test_event_loop_reads_nothing_from_disk(name: str, tmp_path: Path) -> 
                 assert not isinstance(result, Page) or result.records
                 assert not isinstance(result, Listing) or result.streams
             assert bytes_read() < MAX_BLOCKING_BYTES
+
+
+@pytest.mark.parametrize("descending", [False, True])
+async def test_listing_reads_only_the_metadata_of_each_stream(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, descending: bool
+) -> None:
+    async with running_node(tmp_path) as (driver, streams):
+        await asyncio.gather(*(streams.submit(create(path)) for path in PATHS))
+        await streams.submit(Delete(PATHS[0]))
+        await streams.submit(create(PATHS[0]))
+        expected = await streams.list_streams("chats/", "", len(PATHS), descending=descending)
+        view = driver.group.view
+        view.switch_epoch(view.epoch)  # This clears the caches.
+        get = Mock(wraps=view._kv.get)
+        monkeypatch.setattr(view._kv, "get", get)
+        assert await streams.list_streams("chats/", "", len(PATHS), descending=descending) == expected
+        assert get.call_count == len(PATHS)
 
 
 async def test_first_append_of_a_producer_reads_nothing_from_disk(tmp_path: Path) -> None:
