@@ -312,6 +312,8 @@ class Client:
 
         Raises:
             TooLargeError: The prefix matches more than 10,000 streams. ``follow_newest`` has no such limit.
+            OverloadedError: The principal's ``live-reads`` limit has kept a stream from being read for 55 seconds. The
+                prefix and each of its open streams count against that limit. The error is not ``retryable``.
             ValueError: ``offset`` is neither ``START`` nor ``NOW``, ``NOW`` is combined with ``positions``, a position
                 is malformed, or its path is not under the prefix.
         """

@@ -334,14 +334,18 @@ class PermissionDeniedError(DurableStreamError):
 
 
 class OverloadedError(DurableStreamError):
-    """The server is applying backpressure, and nothing was stored. Retry after ``retry_after_s`` seconds."""
+    """The server is applying backpressure, and nothing was stored. Retry after ``retry_after_s`` seconds.
+
+    ``limit`` names the limit that is full, such as ``live_reads``. It is empty if the server has named none.
+    """
 
     code = "overloaded"
     retryable = True
 
-    def __init__(self, message: str, retry_after_s: float = 1.0) -> None:
+    def __init__(self, message: str, retry_after_s: float = 1.0, limit: str = "") -> None:
         super().__init__(message)
         self.retry_after_s = retry_after_s
+        self.limit = limit
 
 
 class StorageFullError(OverloadedError):

@@ -9,6 +9,7 @@
 - ``paging``: page-by-page reads up to the tail.
 - ``prefix``: the events of all streams under a prefix, for ``Client.follow_prefix``.
 - ``positions``: the saved positions from which that method resumes.
+- ``read_limit``: the failure of that method at a limit on live reads that stays full.
 - ``listing``: paging through a listing, and the live page of ``Client.follow_newest``.
 - ``lease``: acquisition and renewal of a producer's writer lease.
 - ``keep_alive``: ``KeepAlive``, which renews a stream's TTL during work that neither reads nor writes it.

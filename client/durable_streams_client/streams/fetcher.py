@@ -33,6 +33,7 @@ class PageFetcher:
         max_bytes: int,
         bounds: ReadBounds,
         retry_timeout_s: float | None,
+        on_retry: Callable[[DurableStreamError], None] = lambda _: None,
     ) -> None:
         self._session = session
         self._stream = stream
@@ -43,6 +44,7 @@ class PageFetcher:
         self._max_bytes = max_bytes
         self._bounds = bounds
         self._retry_timeout_s = retry_timeout_s
+        self._on_retry = on_retry
         self._stream_id = ""
         self._pages: LiveRead | None = None
         self._abandon_timer: asyncio.TimerHandle | None = None
@@ -76,6 +78,7 @@ class PageFetcher:
                 if self._retry_timeout_s is not None and now_s + wait_s - failing_since_s > self._retry_timeout_s:
                     raise UnavailableError(f"{error}; waited for {self._retry_timeout_s:g} s") from None
                 self._retry_warning.record_failure(error)
+                self._on_retry(error)
                 await asyncio.sleep(wait_s)
                 continue
             self._backoff.reset()

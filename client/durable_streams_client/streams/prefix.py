@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from random import SystemRandom
 
 from durable_streams_client import errors
@@ -11,7 +12,9 @@ from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.streams.fetcher import PageFetcher
 from durable_streams_client.streams.iterators import ShieldedIterator
 from durable_streams_client.streams.positions import Position
+from durable_streams_client.streams.read_limit import ReadLimitMonitor
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.base import ReadDelayed
 from durable_streams_client.transport.retry_warning import RetryWarning
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
@@ -75,6 +78,7 @@ class PrefixFollower:
         self._queue: asyncio.Queue[PrefixEvent | Exception] = asyncio.Queue(MAX_QUEUED_EVENTS)
         self._backoff = Backoff(SystemRandom().random)
         self._retry_warning = RetryWarning(session.retry_log, prefix)
+        self._limit_monitor = ReadLimitMonitor(prefix)
 
     def events(self) -> AsyncGenerator[PrefixEvent, None]:
         """Iterate over the events. Closing the iterator cancels all requests."""
@@ -83,6 +87,7 @@ class PrefixFollower:
     async def _iterate_batches(self) -> AsyncGenerator[list[PrefixEvent], None]:
         batch: list[PrefixEvent] = []
         watch = asyncio.create_task(self._watch_loop())
+        monitor = asyncio.create_task(self._fail_at_limit())
         try:
             while True:
                 match event := await self._queue.get():
@@ -103,19 +108,29 @@ class PrefixFollower:
                     yield batch
                     batch = []
         finally:
-            tasks = [watch, *self._reads.values()]
+            tasks = [watch, monitor, *self._reads.values()]
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
 
     async def _watch_loop(self) -> None:
         async def watch() -> None:
-            await self._session.transport.watch_prefix(self._prefix, self._offset, self._known, self._handle)
+            try:
+                await self._session.transport.watch_prefix(self._prefix, self._offset, self._known, self._handle)
+            except errors.DurableStreamError as error:
+                self._limit_monitor.record_retry(None, error)
+                raise
 
         await self._queue.put(await repeat_until_fatal(watch, self._backoff, self._retry_warning))
 
-    async def _handle(self, event: PrefixEvent) -> None:
+    async def _fail_at_limit(self) -> None:
+        await self._queue.put(await self._limit_monitor.wait_for_failure(self._queue.empty))
+
+    async def _handle(self, event: PrefixEvent | ReadDelayed) -> None:
         """Queue an event of the watch, after reconciling it with the saved positions."""
+        if isinstance(event, ReadDelayed):
+            self._limit_monitor.record_retry(event.path, event.error)
+            return
         if isinstance(event, StreamCreated) and self._offset == ZERO_OFFSET:
             await self._resume_stream(event)
             return
@@ -138,6 +153,7 @@ class PrefixFollower:
 
     async def _enqueue(self, event: PrefixEvent) -> None:
         """Queue an event, and then record it. If the wait is cancelled, the next watch reports the event again."""
+        self._limit_monitor.record_event(event)
         if isinstance(event, StreamDeleted) and (read := self._reads.pop(event.path, None)):
             read.cancel()  # No data may follow the deletion.
         if isinstance(event, PrefixListed):
@@ -171,8 +187,10 @@ class PrefixFollower:
 
         stream = Stream(self._session, created.path, None)
         bounds = ReadBounds(window_bytes=PAGE_BYTES)
+        on_retry = partial(self._limit_monitor.record_retry, created.path)
+        fetcher = PageFetcher(self._session, stream, resolve_start, PAGE_BYTES, bounds, None, on_retry)
         try:
-            async with aclosing(PageFetcher(self._session, stream, resolve_start, PAGE_BYTES, bounds, None)) as pages:
+            async with aclosing(fetcher) as pages:
                 async for page in pages:
                     if page.stream_id != created.stream_id:
                         return

@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
+from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.live_read import LiveRead
 from durable_streams_client.types import (
     UNBOUNDED,
@@ -33,7 +35,16 @@ from durable_streams_client.types import (
 DEFAULT_TARGET = "127.0.0.1:4438"
 """The gRPC address of a local node with default settings."""
 
-EmitEvent = Callable[[PrefixEvent], Awaitable[None]]
+
+@dataclass(frozen=True, slots=True)
+class ReadDelayed:
+    """An error that the server retries within a watch. ``path`` is None if it affects the prefix itself."""
+
+    path: str | None
+    error: DurableStreamError
+
+
+EmitEvent = Callable[[PrefixEvent | ReadDelayed], Awaitable[None]]
 OnChange = Callable[[str | None], None]
 """Receives the path of a stream that has changed, or None if any stream may have changed."""
 

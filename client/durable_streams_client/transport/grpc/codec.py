@@ -291,7 +291,7 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _ErrorFactory] = {
     pb.Error.SOURCE_DELETED: lambda e: errors.ForkSourceError(e.message, "source_deleted"),
     pb.Error.OFFSET_GONE: lambda e: errors.RetentionGoneError(e.message, e.offset),
     pb.Error.DATA_LOSS: lambda e: errors.DataLossError(e.message),
-    pb.Error.OVERLOADED: lambda e: errors.OverloadedError(e.message, e.retry_after_ms / 1000),
+    pb.Error.OVERLOADED: lambda e: errors.OverloadedError(e.message, e.retry_after_ms / 1000, e.limit),
     pb.Error.STORAGE_FULL: lambda e: errors.StorageFullError(e.message, e.retry_after_ms / 1000),
     pb.Error.UNAVAILABLE: lambda e: errors.UnavailableError(e.message),
     pb.Error.OUTCOME_UNKNOWN: lambda e: errors.OutcomeUnknownError(e.message),

@@ -435,6 +435,7 @@ class _ErrorResponse:
 
     message: str
     field: str
+    limit: str
     headers: Mapping[str, str]
 
     def text(self, name: str) -> str:
@@ -490,7 +491,7 @@ _ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     "OFFSET_EXPIRED": lambda e: errors.RetentionGoneError(e.message, e.text("stream-first-offset")),
     "data_loss": lambda e: errors.DataLossError(e.message),
     "DATA_LOSS": lambda e: errors.DataLossError(e.message),
-    "overloaded": lambda e: errors.OverloadedError(e.message, e.retry_after_s),
+    "overloaded": lambda e: errors.OverloadedError(e.message, e.retry_after_s, e.limit),
     "storage_full": lambda e: errors.StorageFullError(e.message, e.retry_after_s),
     "unavailable": lambda e: errors.UnavailableError(e.message),
     "outcome_unknown": lambda e: errors.OutcomeUnknownError(e.message),
@@ -537,9 +538,11 @@ def decode_error(
     code = ""
     message = ""
     field = ""
+    limit = ""
     try:
         body = json.loads(response.body)["error"]
         code, message, field = str(body["code"]), str(body["message"]), str(body.get("field", ""))
+        limit = str(body.get("limit", ""))
     except (ValueError, LookupError, TypeError, RecursionError):
         message = (
             f"the server responded {response.status} to {method} {path[:_MAX_QUOTED_CHARS]}{_quote_body(response)}"
@@ -562,7 +565,7 @@ def decode_error(
         return create_proxy_error(message, method)
     if factory is None:
         return DurableStreamError(message)
-    details = _ErrorResponse(message, field, response.headers)
+    details = _ErrorResponse(message, field, limit, response.headers)
     if code == "bad_request" and "Producer-Seq 0" in message:
         return errors.SequenceGapError(message, 0, details.number("producer-received-seq"))
     return factory(details)

@@ -13,7 +13,7 @@ from durable_streams_client import types
 from durable_streams_client._internal import json_text
 from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client._internal.tasks import race
-from durable_streams_client.transport.base import EmitEvent, OnChange
+from durable_streams_client.transport.base import EmitEvent, OnChange, ReadDelayed
 from durable_streams_client.transport.http.events import (
     EXACT_DATA_QUERY,
     MAX_ENTRY_BYTES,
@@ -49,6 +49,10 @@ class PrefixRead:
 
     The requests name the prefix and its unfinished streams. The server reports every stream again, and the attempt
     emits only the differences from ``known``. If the prefix does not read a new stream, a further request names it.
+
+    The prefix shares one request with the new streams that it reads, and the server may refuse some as too many for
+    one request. The attempt then ends, so that the next one names them in small requests. A further request would not
+    do, because the server would also start the refused reads later, and count them twice against its limits.
     """
 
     def __init__(self, prefix: str, known: Mapping[str, types.KnownStream], emit: EmitEvent, send: Send) -> None:
@@ -69,6 +73,8 @@ class PrefixRead:
         self._unread_paths: set[str] = set()
         """The new streams that no request reads yet."""
         self._has_unread_stream = asyncio.Event()
+        self._is_listed = asyncio.Event()
+        self._is_request_full = asyncio.Event()
         self._has_warned = False
 
     async def run(self, offset: types.Offset) -> None:
@@ -76,7 +82,13 @@ class PrefixRead:
         # The prefix can read a stream only from ``START``, which would repeat data and hide a trim.
         self._is_data_included = offset != types.ZERO_OFFSET
         entries = [self._create_prefix_entry(offset), *self._add_reads(self._known)]
-        await race(*map(self._request, _split(entries)), self._read_unread_streams(MAX_EXTRA_ROUNDS))
+        requests = map(self._request, _split(entries))
+        await race(*requests, self._read_unread_streams(MAX_EXTRA_ROUNDS), self._wait_until_overfull())
+
+    async def _wait_until_overfull(self) -> None:
+        await self._is_listed.wait()  # The next attempt could not start the unreported streams at ``NOW``.
+        await self._is_request_full.wait()
+        await asyncio.sleep(UNREAD_DELAY_S)
 
     def _create_prefix_entry(self, offset: types.Offset) -> _Entry:
         if not self._is_data_included:
@@ -135,6 +147,7 @@ class PrefixRead:
                 while self._unconfirmed_paths:
                     await self._emit(types.StreamDeleted(self._unconfirmed_paths.pop()))
                 await self._emit(types.PrefixListed())
+                self._is_listed.set()
             case "error":
                 await self._handle_error(event)
             case _:
@@ -176,7 +189,13 @@ class PrefixRead:
         fields = json.loads(event.data)
         read = self._find_read(event.id)
         error = decode_error_event(event, read.path if read else "")
+        if fields.get("limit") == "reads_per_request":
+            if read is not None:
+                self._is_request_full.set()
+            return
         if fields["retrying"]:
+            if read is not None or event.id == _PREFIX_ID:
+                await self._emit(ReadDelayed(read.path if read else None, error))
             if not self._has_warned:
                 self._has_warned = True
                 warn_of_interrupted_prefix(self._prefix, error)

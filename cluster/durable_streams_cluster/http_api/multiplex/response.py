@@ -262,10 +262,10 @@ class _Response:
 
         The principal's limit on live reads can stay full indefinitely, so its error is returned instead of retried.
         """
-        reported_status = 0
+        reported: tuple[int, Limit | None] | None = None
         while (error := await attempt()) is not None and error.status in RETRY_STATUSES:
-            if error.status != reported_status:
-                reported_status = error.status
+            if (error.status, error.limit) != reported:
+                reported = error.status, error.limit
                 await self._report(label, error)
             if error.limit is Limit.LIVE_READS:
                 break

@@ -8,7 +8,10 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.prefix_watch import estimate_known_bytes
 from durable_streams_cluster.auth.jwt_verifier import LEEWAY_S
+from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.common.named_limits import Limit
+from durable_streams_cluster.http_api import responses
 from durable_streams_cluster.http_api.multiplex import outbox, response
 from durable_streams_cluster.streams.commands import Delete
 from tests.cluster.auth.factories import POLICY
@@ -184,6 +187,20 @@ async def test_stream_beyond_a_limit_reports_it_and_starts_later(limit: str, mon
     await server.world.streams.submit(Delete("chats/1"))
     await asyncio.sleep(6)
     assert read.names("chats/2") == ["error", "open", "control"]
+    await read.close()
+
+
+async def test_reports_each_limit_that_refuses_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await node_with("s")
+    limits = [Limit.PAGE_BYTES, Limit.PAGE_BYTES, Limit.LIVE_READS]
+
+    async def refuse(_request: Any) -> responses.Response:
+        return responses.from_error(Overloaded(limits.pop(0)))
+
+    monkeypatch.setattr(world.app._multiplexed, "serve_read", refuse)
+    read = MultiplexedRead(world.app, "s")
+    await asyncio.sleep(4)
+    assert [event.fields["limit"] for event in read.events("s")] == ["page_bytes", "live_reads"]
     await read.close()
 
 
