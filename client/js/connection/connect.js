@@ -41,7 +41,8 @@ import { TRANSPORT, Transport } from "./transport.js";
  * @typedef {object} Connection
  * @property {typeof fetch} fetch Like the global `fetch`, but live reads under the stream root share one request.
  * @property {(prefix: string, options?: FollowOptions) => AsyncGenerator<PrefixEvent, void, void>} follow Yields the
- *   events of all streams whose path starts with `prefix`. Throws a `ReadError` if the server refuses the prefix.
+ *   events of all streams whose path starts with `prefix`. Throws a `ReadError` if the server refuses the prefix, if the
+ *   `live-reads` limit keeps a stream from being read for 55 seconds, or if a browser has too few connections.
  * @property {(path: string, options?: FollowStreamOptions) => AsyncGenerator<StreamEvent, void, void>} followStream
  *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
  * @property {(path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>} followJob Yields the

@@ -11,6 +11,7 @@ import { createEventParser } from "./sse.js";
 import { SILENCE_TIMEOUT_MS } from "./timeouts.js";
 
 /** @import { ConnectionState } from "./connect.js" */
+/** @import { Entry } from "./read.js" */
 /** @import { EventRead } from "./stream.js" */
 /** @import { Transport } from "./transport.js" */
 
@@ -23,6 +24,10 @@ const WATCHDOG_INTERVAL_MS = 1000;
 const CONNECT_TIMEOUT_MS = 10_000;
 /** The size of the entries of one request behind a firewall that rejects bodies above 8 KiB. */
 const SMALL_BODY_BYTES = 8000;
+/** The server's limit `reads_per_request`. */
+const MAX_READS = 1000;
+/** The share of its entries that a request keeps after it has hit that limit. The rest is room for new streams. */
+const KEPT_SHARE = 0.9;
 /** How long a read may report 503 before the request moves to the next URL. */
 const UNAVAILABLE_TIMEOUT_MS = 5000;
 /** How long live reads use plain requests after a server has refused a multiplexed read. */
@@ -31,11 +36,13 @@ const FALLBACK_MS = 60_000;
 /**
  * A multiplexed request. It is reopened whenever it ends or a read is added.
  *
- * Each set of credentials has one, or several if a firewall limits the size of a request.
+ * Each set of credentials has one, or several if it has too many reads or a firewall limits the size of a request.
  */
 export class Multiplexer {
   /** @type {ConnectionState} */
   state = "connecting";
+  /** The stream root of the latest request. */
+  root = "";
   /**
    * By ID. IDs are not reused, so a removed read gets no events.
    * @type {Map<string, StreamRead | EventRead | PrefixRead | PrefixMember>}
@@ -43,6 +50,9 @@ export class Multiplexer {
   #reads = new Map();
   /** The sum of the reads' `entryBytes`. */
   #bodyBytes = 0;
+  #maxReads = MAX_READS;
+  /** Whether the server has refused a read of the current request as one too many. */
+  #isOverfull = false;
   /** The reads whose ID is lower were part of a request that the server accepted. */
   #firstNewId = 0;
   #nextId = 0;
@@ -76,9 +86,18 @@ export class Multiplexer {
     transport.reportState();
   }
 
+  get readCount() {
+    return this.#reads.size;
+  }
+
   /** @param {number} entryBytes */
   hasRoomFor(entryBytes) {
-    return this.#bodyBytes + entryBytes <= this.#transport.maxBodyBytes;
+    return this.#reads.size < this.#maxReads && this.#bodyBytes + entryBytes <= this.#transport.maxBodyBytes;
+  }
+
+  /** @param {ReadError} error The error with which all reads end. */
+  fail(error) {
+    for (const read of [...this.#reads.values()]) read.end(error);
   }
 
   /**
@@ -134,6 +153,8 @@ export class Multiplexer {
     this.#request = request;
     const transport = this.#transport;
     const { root } = transport;
+    this.root = root;
+    this.#isOverfull = false;
     const startedAt = Date.now();
     /** @type {Health} */
     const health = { deadline: startedAt + CONNECT_TIMEOUT_MS, unavailableSince: new Map() };
@@ -153,7 +174,9 @@ export class Multiplexer {
       if (!transport.hasMultiplexed && error instanceof TypeError && this.#failures > 2 * transport.roots.length) {
         this.#fallBack();
       }
-      if (error) transport.onRetry(error);
+      if (!error) return;
+      for (const read of this.#reads.values()) read.handleRetry(error);
+      transport.onRetry(error);
     };
 
     // Timers stop while the device sleeps, but the wall clock does not, so this also fires right after waking.
@@ -162,6 +185,7 @@ export class Multiplexer {
       if (Date.now() > health.deadline) {
         retry(new Error(`${root} does not respond`));
         transport.closeDeadConnections(root, this.#init.credentials);
+        transport.checkConnectionLimit(root, this.#init.credentials);
       }
       if (Date.now() > unavailableSince + UNAVAILABLE_TIMEOUT_MS && transport.roots.length > 1) {
         retry(new Error(`${root} cannot serve some of the streams`));
@@ -197,6 +221,7 @@ export class Multiplexer {
       this.#firstNewId = nextId;
       this.#setState("connected");
       if (this.#nextId > nextId) this.#reopenSoon();
+      this.#transport.checkConnectionLimit(root, this.#init.credentials);
       return response.body;
     }
     const problem = await response.json().catch(() => null);
@@ -215,7 +240,7 @@ export class Multiplexer {
       return;
     }
     if (status !== 401) this.#fallBack();
-    for (const read of [...this.#reads.values()]) read.end(error);
+    this.fail(error);
   }
 
   /** Return the body of the next request. The reads that do not fit move to other multiplexers. */
@@ -225,7 +250,7 @@ export class Multiplexer {
     this.#bodyBytes = 0;
     for (const read of reads) this.#bodyBytes += read.measureEntry();
     for (const read of reads.slice(1).reverse()) {
-      if (this.hasRoomFor(0)) break;
+      if (this.#reads.size <= this.#maxReads && this.#bodyBytes <= this.#transport.maxBodyBytes) break;
       read.move();
     }
     /** @type {{streams: object[], prefixes: object[]}} */
@@ -300,6 +325,24 @@ export class Multiplexer {
     this.#reopenSoon();
   }
 
+  /**
+   * Handle an error that the server retries within the response.
+   * @param {Entry} read
+   * @param {ReadError} error
+   * @param {string} [streamUrl]
+   */
+  #handleRetry(read, error, streamUrl) {
+    if (error.limit !== "reads_per_request") {
+      read.handleRetry(error, streamUrl);
+      this.#transport.onRetry(error);
+      return;
+    }
+    // The streams that a prefix has discovered get entries in the next request, and those that do not fit move.
+    if (!this.#isOverfull) this.#maxReads = Math.max(Math.floor(this.#maxReads * KEPT_SHARE), 1);
+    this.#isOverfull = true;
+    this.#reopenSoon();
+  }
+
   /** End the reads of `fetch` without an error, which makes their callers send plain requests. */
   #fallBack() {
     this.#transport.fallbackUntil = Date.now() + FALLBACK_MS;
@@ -338,7 +381,7 @@ export class Multiplexer {
           if (!isUnavailable) health.unavailableSince.delete(label);
           else if (!health.unavailableSince.has(label)) health.unavailableSince.set(label, Date.now());
           this.#setState(health.unavailableSince.size > 0 ? "reconnecting" : "connected");
-          if (event === "error" && fields.retrying) this.#transport.onRetry(new ReadError(fields));
+          if (event === "error" && fields.retrying) this.#handleRetry(read, new ReadError(fields), streamUrl);
           else if (event === "error" && this.#mayRenewFor(read, fields)) this.#renewToken(read);
           else read.handle(event, fields, payload, streamUrl);
           if (event === "open" || event === "listed") this.#forbiddenReads.delete(read);

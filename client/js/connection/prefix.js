@@ -2,6 +2,7 @@
 
 import { ReadError } from "./errors.js";
 import { Entry, Read, toEntryUrl } from "./read.js";
+import { ReadLimitMonitor } from "./read-limit.js";
 import { PageDecoder } from "./stream.js";
 
 /** @import { JobMarker } from "./job.js" */
@@ -63,14 +64,21 @@ export class PrefixMember extends Entry {
     if (event === "open") {
       this.#decoder.format = fields;
     } else if (event === "control") {
+      this.#prefix.limitMonitor.recordPage(this.#decoder.path, fields);
       this.#decoder.decode(payload, fields);
       if (fields.streamClosed) this.#finish();
     } else if (event === "error") {
       this.#finish();
+      this.#prefix.limitMonitor.forget(this.#decoder.path);
       const isReportedByPrefix = ["not_found", "deleted"].includes(fields.code);
       if (isReportedByPrefix) return;
       this.#prefix.push({ type: "error", path: this.#decoder.path, error: new ReadError(fields) });
     }
+  }
+
+  /** @param {Error} error */
+  handleRetry(error) {
+    this.#prefix.limitMonitor.recordRetry(this.#decoder.path, error);
   }
 
   /** @param {ReadError} [error] The reason why the server has refused the whole request. */
@@ -105,6 +113,7 @@ export class PrefixRead extends Read {
   constructor(getMultiplexer, prefix, include, offset) {
     super(getMultiplexer);
     this.#entry = { url: toEntryUrl(prefix), include, offset };
+    this.limitMonitor = new ReadLimitMonitor(prefix, this);
   }
 
   toEntry() {
@@ -125,6 +134,23 @@ export class PrefixRead extends Read {
     for (const member of this.#members.values()) member.unsubscribe();
   }
 
+  /** @param {ReadError} [error] */
+  end(error) {
+    this.limitMonitor.stop();
+    super.end(error);
+  }
+
+  /** @type {(error: Error, url?: string) => void} */
+  handleRetry(error, url) {
+    if (url !== undefined) {
+      const member = this.#members.get(decodeURIComponent(url));
+      if (member?.isReadByPrefix) member.handleRetry(error);
+    } else if (this.#entry.include !== "changes") {
+      // Like the read of one stream, a watch of changes needs only one live read, and waits for it.
+      this.limitMonitor.recordRetry(null, error);
+    }
+  }
+
   /** @type {(event: string, fields: any, payload: string, url?: string) => void} */
   handle(event, fields, payload, url) {
     if (url === undefined) {
@@ -132,6 +158,7 @@ export class PrefixRead extends Read {
       if (event === "started") this.#entry.offset = fields.offset; // It fixes the time that "now" refers to.
       if (event !== "listed") return;
       this.#entry.offset = undefined; // From now on, an unknown stream is a new one, and is read from its start.
+      this.limitMonitor.recordListed();
       for (const path of this.#unconfirmedPaths) this.#handleDeleted(path);
       return this.push({ type: "listed" });
     }
@@ -167,6 +194,7 @@ export class PrefixRead extends Read {
   #handleDeleted(path) {
     this.#members.get(path)?.unsubscribe();
     this.#members.delete(path);
+    this.limitMonitor.forget(path);
     this.#unconfirmedPaths.delete(path);
     this.push({ type: "deleted", path });
   }

@@ -30,6 +30,13 @@ export class Entry {
     throw new Error("a subclass must implement toEntry");
   }
 
+  /**
+   * Note a failure that is being retried.
+   * @param {Error} _error
+   * @param {string} [_url] The stream under a prefix that it affects.
+   */
+  handleRetry(_error, _url) {}
+
   measureEntry() {
     this.entryBytes = JSON.stringify(this.toEntry()).length + ENTRY_OVERHEAD;
     return this.entryBytes;

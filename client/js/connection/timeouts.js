@@ -110,12 +110,21 @@ function withSilenceTimeout(reader, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = 
  */
 export function closeDeadConnections(send, url, credentials) {
   if (!globalThis.location) return;
-  // Nodes serve this file without a token. Any other server's 404 is as good.
-  const probeUrl = new URL("/durable-streams.js", new URL(url, globalThis.location.href)).href;
   const signal = AbortSignal.timeout(PROBE_TIMEOUT_MS);
-  for (let count = 0; count < BROWSER_POOL_SIZE; count++) {
-    send(probeUrl, { method: "HEAD", cache: "no-store", credentials, signal }).catch(() => {});
-  }
+  for (let count = 0; count < BROWSER_POOL_SIZE; count++) sendProbe(send, url, credentials, signal);
+}
+
+/**
+ * Send a small request to a server, and wait until it has succeeded or failed.
+ * @param {typeof fetch} send
+ * @param {string} url Any URL of the server.
+ * @param {RequestCredentials | undefined} credentials
+ * @param {AbortSignal} signal
+ */
+export async function sendProbe(send, url, credentials, signal) {
+  // Nodes serve this file without a token. Any other server's 404 is as good.
+  const probeUrl = new URL("/durable-streams.js", new URL(url, globalThis.location?.href)).href;
+  await send(probeUrl, { method: "HEAD", cache: "no-store", credentials, signal }).catch(() => {});
 }
 
 function pageHideError() {

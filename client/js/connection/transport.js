@@ -1,5 +1,6 @@
 // HTTP requests with credentials and failover.
 
+import { ConnectionLimitMonitor } from "./connection-limit.js";
 import { isPlainAppend, MISSING_ROUTE_TEXT } from "./missing-route.js";
 import { toErrorResponse } from "./response.js";
 import { closeDeadConnections, sendWithTimeouts } from "./timeouts.js";
@@ -34,6 +35,7 @@ export class Transport {
   #reportedState = "idle";
   /** @type {Set<(state: ConnectionState) => void>} */
   #stateListeners = new Set();
+  #connectionLimit = new ConnectionLimitMonitor(this);
   #options;
   #tokens;
 
@@ -91,7 +93,7 @@ export class Transport {
 
   /**
    * Return whether a read with these headers may succeed if it is repeated.
-   * @param {ReadError} error
+   * @param {Pick<ReadError, "status" | "code">} error
    * @param {HeadersInit} [headers]
    */
   isTransient({ status, code }, headers) {
@@ -129,6 +131,14 @@ export class Transport {
    */
   closeDeadConnections(root, credentials = this.#options.credentials) {
     closeDeadConnections(this.fetch, root, credentials);
+  }
+
+  /**
+   * Check that the multiplexed reads leave a connection for other requests.
+   * @param {string} root
+   */
+  checkConnectionLimit(root, credentials = this.#options.credentials) {
+    this.#connectionLimit.check(root, credentials);
   }
 
   /**

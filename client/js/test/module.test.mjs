@@ -589,17 +589,153 @@ for (const [name, block] of Object.entries(FIREWALLS)) {
     for (let index = 1; index < 10; index++) {
       await advance(200);
       const request = requests[index];
-      if (request?.init.body === "{}") await request.respond(400);
+      if (request?.init.method === "HEAD") await request.respond(200);
+      else if (request?.init.body === "{}") await request.respond(400);
       else if (request?.init.body.length > 8192) await block(request);
       else await request?.write(": keep-alive\n\n");
     }
-    const active = requests.filter((request) => !request.init.signal.aborted && request.init.body !== "{}");
+    const active = requests.filter(({ init }) => !init.signal.aborted && init.body && init.body !== "{}");
     assert.ok(active.every((request) => request.init.body.length <= 8192));
     assert.equal(active.length, 3);
     const urls = active.flatMap(offsets);
     assert.deepEqual([urls.length, new Set(urls).size, events.length], [80, 80, 40]);
   });
 }
+
+const refusal = (limit) => ({ status: 429, code: "overloaded", message: "refused", limit, retrying: true });
+const countEntries = ({ entries }) => entries.streams.length + entries.prefixes.length;
+
+/** Return the open multiplexed requests, largest first. */
+function openRequests() {
+  const open = requests.filter((request) => request.isMultiplexed && !request.init.signal.aborted);
+  return open.sort((first, second) => countEntries(second) - countEntries(first));
+}
+
+/** Let time pass while the server keeps the first `count` open requests alive. */
+async function keepAllAlive(durationMs, count = Infinity) {
+  for (let leftMs = durationMs; leftMs > 0; leftMs -= 1000) {
+    for (const request of openRequests().slice(0, count)) await request.write(": keep-alive\n\n");
+    await advance(1000);
+  }
+}
+
+test("a prefix moves the streams that exceed one request, and keeps room for new ones", async () => {
+  const retries = [];
+  const events = open({ onRetry: (error) => retries.push(error) }).collect("p/");
+  const first = await nextRequest();
+  for (let number = 0; number < 2100; number++) first.send(`p/ p/${number}`, "created", { streamId: "1", offset: "0" });
+  await first.send("p/ p/1000", "error", refusal("reads_per_request"));
+  await first.send("p/ p/1001", "error", refusal("reads_per_request"));
+  await keepAllAlive(3000);
+  assert.deepEqual(openRequests().map(countEntries), [1000, 900, 201]);
+  assert.equal(new Set(openRequests().flatMap(offsets)).size, 2100);
+  await openRequests()[2].start("p/2099");
+  await openRequests()[2].sendPage("p/2099", "[1]", "1");
+  assert.deepEqual([events.at(-1).data, retries], [[1], []]);
+});
+
+/** Follow 1,001 streams, and return the events of each. */
+function followManyStreams() {
+  setMaxListeners(2000, stop.signal);
+  const { collectStream } = open();
+  return Array.from({ length: 1001 }, (_, number) => collectStream(`s${number}`));
+}
+
+test("the reads of single streams use one request per 1,000", async () => {
+  const readers = followManyStreams();
+  for (let seconds = 0; seconds < 40; seconds += 5) {
+    await keepAllAlive(5000);
+    await requests.findLast((request) => request.init.method === "HEAD").respond(200);
+  }
+  assert.deepEqual(openRequests().map(countEntries), [1000, 1]);
+  assert.deepEqual(readers.flat(), []);
+});
+
+for (const [name, connectionCount] of [
+  ["gets no connection", 1],
+  ["takes the last connection", 2],
+]) {
+  test(`the reads of an additional request fail if it ${name}`, async () => {
+    const readers = followManyStreams();
+    await keepAllAlive(40_000, connectionCount);
+    assert.deepEqual(
+      readers.flat().map((error) => error.code),
+      ["too_many_connections"],
+    );
+    assert.deepEqual(openRequests().map(countEntries), [1000]);
+  });
+}
+
+test("a dead network does not look like a lack of connections", async () => {
+  const readers = followManyStreams();
+  await keepAllAlive(1000);
+  await advance(60_000);
+  assert.deepEqual(readers.flat(), []);
+});
+
+test("an additional request waits for a connection while closed streams are being delivered", async () => {
+  const readers = followManyStreams();
+  for (let number = 0; number < 8; number++) {
+    await keepAllAlive(5000, 1);
+    await openRequests()[0].sendPage(`s${number}`, "", "0", { streamClosed: true });
+  }
+  assert.deepEqual(readers.at(-1), []);
+});
+
+/** Report the streams `p/a` and `p/b`, and refuse the read of `subject`. */
+async function refuse(limit, subject = "p/ p/b") {
+  const request = await nextRequest();
+  for (const path of ["p/a", "p/b"]) await request.send(`p/ ${path}`, "created", { streamId: "1", offset: "0" });
+  await request.send("p/ p/a", "open", JSON_FORMAT);
+  await request.send(subject, "error", refusal(limit));
+  return request;
+}
+
+for (const [limit, subject] of [
+  ["live_reads", "p/ p/b"],
+  ["live_reads", "p/"],
+  ["unauthenticated_reads", "p/ p/b"],
+]) {
+  test(`follow throws if ${limit} keeps refusing ${subject}, although another stream is busy`, async () => {
+    const events = open().collect("p/");
+    const request = await refuse(limit, subject);
+    for (let seconds = 0; !request.init.signal.aborted; seconds += 5) {
+      assert.ok(seconds < 60);
+      await request.sendPage("p/ p/a", "[1]", "1", { upToDate: seconds % 10 === 0 });
+      await advance(5000);
+    }
+    assert.equal(events.at(-1).limit, limit);
+    assert.match(events.at(-1).message, new RegExp(limit));
+  });
+}
+
+const HARMLESS_WAITS = {
+  "the read has started": (request) => request.start("p/ p/b"),
+  "the stream was deleted": (request) => request.send("p/ p/b", "deleted"),
+  "the server is unreachable": (request) => request.cut(),
+  async "another stream is catching up"(request) {
+    for (let count = 0; count < 24; count++) {
+      await request.sendPage("p/ p/a", "[1]", "1", { upToDate: false });
+      await advance(5000);
+    }
+    await request.start("p/ p/b");
+  },
+};
+for (const [name, act] of Object.entries(HARMLESS_WAITS)) {
+  test(`follow survives a full limit if ${name}`, async () => {
+    const events = open().collect("p/");
+    await act(await refuse("live_reads"));
+    await keepAllAlive(70_000);
+    assert.ok(!events.some((event) => event instanceof Error));
+  });
+}
+
+test("follow survives a full limit while its consumer has a backlog", async () => {
+  open().follow("p/", { signal: stop.signal }).next();
+  const request = await refuse("live_reads");
+  await request.keepAlive(120_000);
+  assert.ok(!request.init.signal.aborted);
+});
 
 test("keeps one large request after an outage", async () => {
   const { read } = open();

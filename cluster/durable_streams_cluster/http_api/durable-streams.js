@@ -44,12 +44,13 @@ function sleep(delayMs, signal) {
 
 // client/js/connection/errors.js
 var ReadError = class extends Error {
-  /** @param {{status: number, code?: string, message?: string}} fields */
-  constructor({ status, code = "http_error", message = `the server responded with status ${status}` }) {
+  /** @param {{status: number, code?: string, message?: string, limit?: string}} fields */
+  constructor({ status, code = "http_error", message = `the server responded with status ${status}`, limit }) {
     super(message);
     this.name = "ReadError";
     this.status = status;
     this.code = code;
+    this.limit = limit;
   }
 };
 
@@ -72,6 +73,13 @@ var Entry = class {
    */
   toEntry() {
     throw new Error("a subclass must implement toEntry");
+  }
+  /**
+   * Note a failure that is being retried.
+   * @param {Error} _error
+   * @param {string} [_url] The stream under a prefix that it affects.
+   */
+  handleRetry(_error, _url) {
   }
   measureEntry() {
     this.entryBytes = JSON.stringify(this.toEntry()).length + ENTRY_OVERHEAD;
@@ -697,6 +705,83 @@ function createDecoder() {
   return new TextDecoder("utf-8", { ignoreBOM: true });
 }
 
+// client/js/connection/read-limit.js
+var LASTING_LIMITS = ["live_reads", "unauthenticated_reads"];
+var MAX_WAIT_S = 55;
+var ReadLimitMonitor = class {
+  /** @type {Map<string | null, ReadError>} The errors of the waiting reads, by path. The prefix has the key null. */
+  #refusals = /* @__PURE__ */ new Map();
+  /** @type {Set<string>} The streams that were open when their reads reached the tail. */
+  #livePaths = /* @__PURE__ */ new Set();
+  /** Whether such a stream has had a page in the current second. */
+  #hasLivePage = false;
+  #waitedS = 0;
+  /** @type {ReturnType<typeof setInterval> | undefined} */
+  #timer;
+  #prefix;
+  #read;
+  /**
+   * @param {string} prefix
+   * @param {{queue: unknown[], end: (error: ReadError) => void}} read It is ended once reads have waited for too long.
+   */
+  constructor(prefix, read) {
+    this.#prefix = prefix;
+    this.#read = read;
+  }
+  /**
+   * Record a transient error of a stream's read, or of the prefix if `path` is null.
+   * @param {string | null} path
+   * @param {Error} error
+   */
+  recordRetry(path, error) {
+    if (error instanceof ReadError && error.status === 429) {
+      if (!LASTING_LIMITS.includes(error.limit ?? "")) return;
+      this.#refusals.set(path, error);
+      this.#timer ??= setInterval(() => this.#countSecond(), 1e3);
+    } else if (path === null) {
+      this.#refusals.clear();
+    } else {
+      this.#refusals.delete(path);
+    }
+  }
+  /**
+   * @param {string} path
+   * @param {Control} control
+   */
+  recordPage(path, { upToDate, streamClosed }) {
+    this.#refusals.delete(path);
+    if (this.#livePaths.has(path) && !streamClosed) {
+      this.#hasLivePage = true;
+      return;
+    }
+    this.#waitedS = 0;
+    if (upToDate && !streamClosed) this.#livePaths.add(path);
+  }
+  recordListed() {
+    this.#refusals.delete(null);
+  }
+  /** @param {string} path A stream that was deleted or has failed. */
+  forget(path) {
+    this.#refusals.delete(path);
+    this.#livePaths.delete(path);
+  }
+  stop() {
+    clearInterval(this.#timer);
+    this.#timer = void 0;
+    this.#waitedS = 0;
+  }
+  #countSecond() {
+    const [refusal] = this.#refusals.values();
+    if (!refusal) return this.stop();
+    if (this.#hasLivePage || this.#read.queue.length === 0) this.#waitedS++;
+    this.#hasLivePage = false;
+    if (this.#waitedS < MAX_WAIT_S) return;
+    const { status, code, limit } = refusal;
+    const message = `cannot follow every stream under "${this.#prefix}": the limit ${limit} has been full for ${MAX_WAIT_S} s (${refusal.message}); follow fewer streams, or use a token with a higher live-reads limit`;
+    this.#read.end(new ReadError({ status, code, limit, message }));
+  }
+};
+
 // client/js/connection/prefix.js
 var PrefixMember = class extends Entry {
   isFinished = false;
@@ -723,14 +808,20 @@ var PrefixMember = class extends Entry {
     if (event === "open") {
       this.#decoder.format = fields;
     } else if (event === "control") {
+      this.#prefix.limitMonitor.recordPage(this.#decoder.path, fields);
       this.#decoder.decode(payload, fields);
       if (fields.streamClosed) this.#finish();
     } else if (event === "error") {
       this.#finish();
+      this.#prefix.limitMonitor.forget(this.#decoder.path);
       const isReportedByPrefix = ["not_found", "deleted"].includes(fields.code);
       if (isReportedByPrefix) return;
       this.#prefix.push({ type: "error", path: this.#decoder.path, error: new ReadError(fields) });
     }
+  }
+  /** @param {Error} error */
+  handleRetry(error) {
+    this.#prefix.limitMonitor.recordRetry(this.#decoder.path, error);
   }
   /** @param {ReadError} [error] The reason why the server has refused the whole request. */
   end(error) {
@@ -757,6 +848,7 @@ var PrefixRead = class extends Read {
   constructor(getMultiplexer, prefix, include, offset) {
     super(getMultiplexer);
     this.#entry = { url: toEntryUrl(prefix), include, offset };
+    this.limitMonitor = new ReadLimitMonitor(prefix, this);
   }
   toEntry() {
     return this.#entry;
@@ -773,6 +865,20 @@ var PrefixRead = class extends Read {
     super.unsubscribe();
     for (const member of this.#members.values()) member.unsubscribe();
   }
+  /** @param {ReadError} [error] */
+  end(error) {
+    this.limitMonitor.stop();
+    super.end(error);
+  }
+  /** @type {(error: Error, url?: string) => void} */
+  handleRetry(error, url) {
+    if (url !== void 0) {
+      const member = this.#members.get(decodeURIComponent(url));
+      if (member?.isReadByPrefix) member.handleRetry(error);
+    } else if (this.#entry.include !== "changes") {
+      this.limitMonitor.recordRetry(null, error);
+    }
+  }
   /** @type {(event: string, fields: any, payload: string, url?: string) => void} */
   handle(event, fields, payload, url) {
     if (url === void 0) {
@@ -780,6 +886,7 @@ var PrefixRead = class extends Read {
       if (event === "started") this.#entry.offset = fields.offset;
       if (event !== "listed") return;
       this.#entry.offset = void 0;
+      this.limitMonitor.recordListed();
       for (const path2 of this.#unconfirmedPaths) this.#handleDeleted(path2);
       return this.push({ type: "listed" });
     }
@@ -812,6 +919,7 @@ var PrefixRead = class extends Read {
   #handleDeleted(path) {
     this.#members.get(path)?.unsubscribe();
     this.#members.delete(path);
+    this.limitMonitor.forget(path);
     this.#unconfirmedPaths.delete(path);
     this.push({ type: "deleted", path });
   }
@@ -1087,12 +1195,13 @@ function withSilenceTimeout(reader, silenceMs = SILENCE_TIMEOUT_MS, onTimeout = 
 }
 function closeDeadConnections(send, url, credentials) {
   if (!globalThis.location) return;
-  const probeUrl = new URL("/durable-streams.js", new URL(url, globalThis.location.href)).href;
   const signal = AbortSignal.timeout(PROBE_TIMEOUT_MS);
-  for (let count = 0; count < BROWSER_POOL_SIZE; count++) {
-    send(probeUrl, { method: "HEAD", cache: "no-store", credentials, signal }).catch(() => {
-    });
-  }
+  for (let count = 0; count < BROWSER_POOL_SIZE; count++) sendProbe(send, url, credentials, signal);
+}
+async function sendProbe(send, url, credentials, signal) {
+  const probeUrl = new URL("/durable-streams.js", new URL(url, globalThis.location?.href)).href;
+  await send(probeUrl, { method: "HEAD", cache: "no-store", credentials, signal }).catch(() => {
+  });
 }
 function pageHideError() {
   return new TypeError("network error: the page has entered the back/forward cache");
@@ -1108,11 +1217,15 @@ var MIN_HEALTHY_MS = 1e3;
 var WATCHDOG_INTERVAL_MS = 1e3;
 var CONNECT_TIMEOUT_MS = 1e4;
 var SMALL_BODY_BYTES = 8e3;
+var MAX_READS = 1e3;
+var KEPT_SHARE = 0.9;
 var UNAVAILABLE_TIMEOUT_MS = 5e3;
 var FALLBACK_MS = 6e4;
 var Multiplexer = class {
   /** @type {ConnectionState} */
   state = "connecting";
+  /** The stream root of the latest request. */
+  root = "";
   /**
    * By ID. IDs are not reused, so a removed read gets no events.
    * @type {Map<string, StreamRead | EventRead | PrefixRead | PrefixMember>}
@@ -1120,6 +1233,9 @@ var Multiplexer = class {
   #reads = /* @__PURE__ */ new Map();
   /** The sum of the reads' `entryBytes`. */
   #bodyBytes = 0;
+  #maxReads = MAX_READS;
+  /** Whether the server has refused a read of the current request as one too many. */
+  #isOverfull = false;
   /** The reads whose ID is lower were part of a request that the server accepted. */
   #firstNewId = 0;
   #nextId = 0;
@@ -1151,9 +1267,16 @@ var Multiplexer = class {
     transport.multiplexers.add(this);
     transport.reportState();
   }
+  get readCount() {
+    return this.#reads.size;
+  }
   /** @param {number} entryBytes */
   hasRoomFor(entryBytes) {
-    return this.#bodyBytes + entryBytes <= this.#transport.maxBodyBytes;
+    return this.#reads.size < this.#maxReads && this.#bodyBytes + entryBytes <= this.#transport.maxBodyBytes;
+  }
+  /** @param {ReadError} error The error with which all reads end. */
+  fail(error) {
+    for (const read of [...this.#reads.values()]) read.end(error);
   }
   /**
    * Add a read, and return a function that removes it. The multiplexer ends with its last read.
@@ -1201,6 +1324,8 @@ var Multiplexer = class {
     this.#request = request;
     const transport = this.#transport;
     const { root } = transport;
+    this.root = root;
+    this.#isOverfull = false;
     const startedAt = Date.now();
     const health = { deadline: startedAt + CONNECT_TIMEOUT_MS, unavailableSince: /* @__PURE__ */ new Map() };
     const retry = (error) => {
@@ -1216,13 +1341,16 @@ var Multiplexer = class {
       if (!transport.hasMultiplexed && error instanceof TypeError && this.#failures > 2 * transport.roots.length) {
         this.#fallBack();
       }
-      if (error) transport.onRetry(error);
+      if (!error) return;
+      for (const read of this.#reads.values()) read.handleRetry(error);
+      transport.onRetry(error);
     };
     const watchdog = setInterval(() => {
       const [unavailableSince = Infinity] = health.unavailableSince.values();
       if (Date.now() > health.deadline) {
         retry(new Error(`${root} does not respond`));
         transport.closeDeadConnections(root, this.#init.credentials);
+        transport.checkConnectionLimit(root, this.#init.credentials);
       }
       if (Date.now() > unavailableSince + UNAVAILABLE_TIMEOUT_MS && transport.roots.length > 1) {
         retry(new Error(`${root} cannot serve some of the streams`));
@@ -1259,6 +1387,7 @@ var Multiplexer = class {
       this.#firstNewId = nextId;
       this.#setState("connected");
       if (this.#nextId > nextId) this.#reopenSoon();
+      this.#transport.checkConnectionLimit(root, this.#init.credentials);
       return response.body;
     }
     const problem = await response.json().catch(() => null);
@@ -1275,7 +1404,7 @@ var Multiplexer = class {
       return;
     }
     if (status !== 401) this.#fallBack();
-    for (const read of [...this.#reads.values()]) read.end(error);
+    this.fail(error);
   }
   /** Return the body of the next request. The reads that do not fit move to other multiplexers. */
   #createBody() {
@@ -1284,7 +1413,7 @@ var Multiplexer = class {
     this.#bodyBytes = 0;
     for (const read of reads) this.#bodyBytes += read.measureEntry();
     for (const read of reads.slice(1).reverse()) {
-      if (this.hasRoomFor(0)) break;
+      if (this.#reads.size <= this.#maxReads && this.#bodyBytes <= this.#transport.maxBodyBytes) break;
       read.move();
     }
     const entries = { streams: [], prefixes: [] };
@@ -1349,6 +1478,22 @@ var Multiplexer = class {
     this.#abort();
     this.#reopenSoon();
   }
+  /**
+   * Handle an error that the server retries within the response.
+   * @param {Entry} read
+   * @param {ReadError} error
+   * @param {string} [streamUrl]
+   */
+  #handleRetry(read, error, streamUrl) {
+    if (error.limit !== "reads_per_request") {
+      read.handleRetry(error, streamUrl);
+      this.#transport.onRetry(error);
+      return;
+    }
+    if (!this.#isOverfull) this.#maxReads = Math.max(Math.floor(this.#maxReads * KEPT_SHARE), 1);
+    this.#isOverfull = true;
+    this.#reopenSoon();
+  }
   /** End the reads of `fetch` without an error, which makes their callers send plain requests. */
   #fallBack() {
     this.#transport.fallbackUntil = Date.now() + FALLBACK_MS;
@@ -1385,7 +1530,7 @@ var Multiplexer = class {
           if (!isUnavailable) health.unavailableSince.delete(label);
           else if (!health.unavailableSince.has(label)) health.unavailableSince.set(label, Date.now());
           this.#setState(health.unavailableSince.size > 0 ? "reconnecting" : "connected");
-          if (event === "error" && fields.retrying) this.#transport.onRetry(new ReadError(fields));
+          if (event === "error" && fields.retrying) this.#handleRetry(read, new ReadError(fields), streamUrl);
           else if (event === "error" && this.#mayRenewFor(read, fields)) this.#renewToken(read);
           else read.handle(event, fields, payload, streamUrl);
           if (event === "open" || event === "listed") this.#forbiddenReads.delete(read);
@@ -1393,6 +1538,61 @@ var Multiplexer = class {
         if (event !== "data") payload = "";
       }
     }
+  }
+};
+
+// client/js/connection/connection-limit.js
+var PROBE_TIMEOUT_MS2 = 8e3;
+var MAX_PROBES = 3;
+var TOO_MANY_CONNECTIONS = {
+  status: 429,
+  code: "too_many_connections",
+  message: "the live reads leave no connection for other requests: a browser opens only six HTTP/1.1 connections to a host; follow fewer streams, or serve HTTP/2"
+};
+var ConnectionLimitMonitor = class {
+  #isChecking = false;
+  #isOutdated = false;
+  #transport;
+  /** @param {Transport} transport */
+  constructor(transport) {
+    this.#transport = transport;
+  }
+  /**
+   * Fail the reads of the newest additional request if no connection is free.
+   * @param {string} root
+   * @param {RequestCredentials} [credentials]
+   */
+  async check(root, credentials) {
+    this.#isOutdated = true;
+    if (this.#isChecking) return;
+    this.#isChecking = true;
+    let timeouts = 0;
+    while (this.#isOutdated && this.#findAdditional()) {
+      this.#isOutdated = false;
+      const readCount = this.#countReads();
+      const signal = AbortSignal.timeout(PROBE_TIMEOUT_MS2);
+      await sendProbe(this.#transport.fetch, root, credentials, signal);
+      if (signal.aborted && this.#isConnectedTo(root)) {
+        timeouts = this.#countReads() < readCount ? 0 : timeouts + 1;
+        this.#isOutdated = true;
+      } else {
+        timeouts = 0;
+      }
+      if (timeouts >= MAX_PROBES) this.#findAdditional()?.fail(new ReadError(TOO_MANY_CONNECTIONS));
+    }
+    this.#isChecking = false;
+  }
+  /** Return the newest multiplexer that has the same credentials as an older one. */
+  #findAdditional() {
+    const all = [...this.#transport.multiplexers];
+    return all.filter((each) => all.find(({ key }) => key === each.key) !== each).pop();
+  }
+  #countReads() {
+    return [...this.#transport.multiplexers].reduce((sum, each) => sum + each.readCount, 0);
+  }
+  /** @param {string} root */
+  #isConnectedTo(root) {
+    return [...this.#transport.multiplexers].some((each) => each.root === root && each.state === "connected");
   }
 };
 
@@ -1471,6 +1671,7 @@ var Transport = class {
   #reportedState = "idle";
   /** @type {Set<(state: ConnectionState) => void>} */
   #stateListeners = /* @__PURE__ */ new Set();
+  #connectionLimit = new ConnectionLimitMonitor(this);
   #options;
   #tokens;
   /**
@@ -1521,7 +1722,7 @@ var Transport = class {
   }
   /**
    * Return whether a read with these headers may succeed if it is repeated.
-   * @param {ReadError} error
+   * @param {Pick<ReadError, "status" | "code">} error
    * @param {HeadersInit} [headers]
    */
   isTransient({ status, code }, headers) {
@@ -1554,6 +1755,13 @@ var Transport = class {
    */
   closeDeadConnections(root, credentials = this.#options.credentials) {
     closeDeadConnections(this.fetch, root, credentials);
+  }
+  /**
+   * Check that the multiplexed reads leave a connection for other requests.
+   * @param {string} root
+   */
+  checkConnectionLimit(root, credentials = this.#options.credentials) {
+    this.#connectionLimit.check(root, credentials);
   }
   /**
    * Send a request. Repeat only a read on the other servers, because a failed write may have been applied.

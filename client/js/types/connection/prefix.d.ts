@@ -1,5 +1,6 @@
 import { ReadError } from "./errors.js";
 import { Entry, Read } from "./read.js";
+import { ReadLimitMonitor } from "./read-limit.js";
 import type { JobMarker } from "./job.js";
 import type { Multiplexer } from "./multiplexer.js";
 import type { StreamEvent } from "./stream.js";
@@ -91,6 +92,8 @@ export declare class PrefixMember extends Entry {
     };
     /** @type {(event: string, fields: any, payload: string) => void} */
     handle(event: string, fields: any, payload: string): void;
+    /** @param {Error} error */
+    handleRetry(error: Error): void;
     /** @param {ReadError} [error] The reason why the server has refused the whole request. */
     end(error?: ReadError): void;
 }
@@ -100,6 +103,7 @@ export declare class PrefixMember extends Entry {
  */
 export declare class PrefixRead extends Read<PrefixEvent> {
     #private;
+    limitMonitor: ReadLimitMonitor;
     /**
      * @param {(entryBytes: number) => Multiplexer} getMultiplexer
      * @param {string} prefix
@@ -116,6 +120,10 @@ export declare class PrefixRead extends Read<PrefixEvent> {
     /** Give each unfinished stream its own entry, because the next response reads only the new streams. */
     prepareRequest(): void;
     unsubscribe(): void;
+    /** @param {ReadError} [error] */
+    end(error?: ReadError): void;
+    /** @type {(error: Error, url?: string) => void} */
+    handleRetry(error: Error, url: string | undefined): void;
     /** @type {(event: string, fields: any, payload: string, url?: string) => void} */
     handle(event: string, fields: any, payload: string, url: string | undefined): void;
 }

@@ -19,6 +19,12 @@ export declare class Entry {
      * @returns {object}
      */
     toEntry(): object;
+    /**
+     * Note a failure that is being retried.
+     * @param {Error} _error
+     * @param {string} [_url] The stream under a prefix that it affects.
+     */
+    handleRetry(_error: Error, _url?: string): void;
     measureEntry(): number;
     subscribe(): void;
     unsubscribe(): void;

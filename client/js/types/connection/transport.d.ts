@@ -45,10 +45,10 @@ export declare class Transport {
     usesToken(headers?: HeadersInit): boolean;
     /**
      * Return whether a read with these headers may succeed if it is repeated.
-     * @param {ReadError} error
+     * @param {Pick<ReadError, "status" | "code">} error
      * @param {HeadersInit} [headers]
      */
-    isTransient({ status, code }: ReadError, headers?: HeadersInit): boolean;
+    isTransient({ status, code }: Pick<ReadError, "status" | "code">, headers?: HeadersInit): boolean;
     /**
      * Return a URL relative to the stream root, or undefined if it names neither a stream nor a Yjs document.
      * @param {string | URL} url
@@ -63,6 +63,11 @@ export declare class Transport {
      * @param {string} root
      */
     closeDeadConnections(root: string, credentials?: RequestCredentials | undefined): void;
+    /**
+     * Check that the multiplexed reads leave a connection for other requests.
+     * @param {string} root
+     */
+    checkConnectionLimit(root: string, credentials?: RequestCredentials | undefined): void;
     /**
      * Send a request. Repeat only a read on the other servers, because a failed write may have been applied.
      * @param {string} url
