@@ -10,7 +10,6 @@ from typing import Any
 
 import aiohttp
 from aiohttp.abc import ResolveResult
-from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 
 from durable_streams_client.transport.http.default_cas import default_ssl_context
@@ -73,7 +72,7 @@ class Connector(WithoutFinalizer, aiohttp.TCPConnector):
             limit=max_connections or 0, keepalive_timeout=MAX_IDLE_S, resolver=_Resolver(), use_dns_cache=False
         )
         self._get_server_context = get_ssl_context
-        self._factory = partial[ResponseHandler](PooledProtocol, loop=asyncio.get_running_loop())
+        self._factory = partial(PooledProtocol, loop=asyncio.get_running_loop())  # type: ignore[assignment]
 
     async def connect(self, req: aiohttp.ClientRequest, traces: Any, timeout: aiohttp.ClientTimeout) -> Connection:  # noqa: ASYNC109
         """Return the idle connection that was used last, or a new one. The surplus of a burst can then expire."""
