@@ -1,5 +1,7 @@
 """The asyncio client, which owns the connections to a cluster and creates handles."""
 
+import asyncio
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -12,7 +14,7 @@ from durable_streams_client.streams.listing import LIST_PAGE_SIZE, NewestFollowe
 from durable_streams_client.streams.positions import parse_positions
 from durable_streams_client.streams.prefix import PrefixFollower
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.streams.unflushed import warn_about_unflushed_records
+from durable_streams_client.streams.unflushed import flush_session, warn_about_unflushed_records
 from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.subscriptions.subscription import Subscription
 from durable_streams_client.subscriptions.worker import Worker
@@ -370,18 +372,44 @@ class Client:
         await self.session.transport.revoke_tokens(subject, now_s, self.session.timeout(timeout_s))
 
     async def aclose(self) -> None:
-        """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``.
+        """Flush the producers for at most ten seconds in total, and close all connections.
 
-        This does not flush producers. It logs a warning with the number of their unacknowledged records.
+        The flush closes no stream and releases no lease. It skips aborted producers, and those whose failure the caller
+        has seen. Other calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``.
+
+        There is no flush while Ctrl-C or a cancellation is being handled, or if an exception leaves the client's
+        ``with`` block. The client then logs the number of unacknowledged records.
+
+        Raises:
+            OutcomeUnknownError: The flush has timed out. The client is closed anyway.
+            DurableStreamError: A producer has failed, as for ``Producer.flush``. The client is closed anyway.
         """
-        await self.session.aclose()
-        warn_about_unflushed_records(self.session)
+        await self._close(flushes=not is_interrupt(sys.exception()))
+
+    async def _close(self, *, flushes: bool) -> None:
+        session = self.session
+        try:
+            if flushes:
+                await flush_session(session)
+        finally:
+            await session.aclose()
+            warn_about_unflushed_records(session)
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.aclose()
+    async def __aexit__(self, _type: object, exc: BaseException | None, _traceback: object) -> None:
+        await self._close(flushes=is_normal_exit(exc))
+
+
+def is_interrupt(exc: BaseException | None) -> bool:
+    """Return whether an exception stands for Ctrl-C, which ``asyncio.run`` delivers as a cancellation."""
+    return isinstance(exc, KeyboardInterrupt | asyncio.CancelledError)
+
+
+def is_normal_exit(exc: BaseException | None) -> bool:
+    """Return whether a block that ends with this exception has succeeded. ``sys.exit(0)`` counts as a success."""
+    return exc is None or (isinstance(exc, SystemExit) and not exc.code and not is_interrupt(exc.__context__))
 
 
 def _add_usage(total: PrefixUsage, part: PrefixUsage) -> PrefixUsage:

@@ -79,6 +79,9 @@ class Client(_blocking.Client):
     and within half a second by an asynchronous exception, such as Dramatiq's time limit. The interrupt cancels the
     call, but a write may still take effect.
 
+    If the process exits without Ctrl-C while the client is open, the client flushes its producers as ``close`` does,
+    and logs a failure.
+
     In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
     ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
     """
@@ -345,9 +348,17 @@ class Client(_blocking.Client):
         self.loop.run(self.inner.revoke_tokens(subject, timeout_s=timeout_s))
 
     def close(self) -> None:
-        """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``.
+        """Flush the producers for at most ten seconds in total, and close all connections.
 
-        This does not flush producers. It logs a warning with the number of their unacknowledged records.
+        The flush closes no stream and releases no lease. It skips aborted producers, and those whose failure the caller
+        has seen. Other calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``.
+
+        There is no flush while Ctrl-C or a cancellation is being handled, or if an exception leaves the client's
+        ``with`` block. The client then logs the number of unacknowledged records.
+
+        Raises:
+            OutcomeUnknownError: The flush has timed out. The client is closed anyway.
+            DurableStreamError: A producer has failed, as for ``Producer.flush``. The client is closed anyway.
         """
         self._close()
 
@@ -1327,6 +1338,7 @@ class Subscription(_blocking.Subscription):
 
         Raises:
             SubscriptionExistsError: A subscription with this name has a different configuration.
+            SubscriptionSuspendedError: The subscription is suspended, and the caller may not resume it.
             BadRequestError: An argument is invalid, or the server's ``webhooks.allow`` does not permit the URL.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """

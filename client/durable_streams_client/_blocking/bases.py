@@ -5,16 +5,17 @@ for each public method of the wrapped asyncio class. That method calls ``_NAME``
 otherwise runs the asyncio method on the loop. A special method that a base class defines is not generated.
 """
 
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
+import sys
+from collections.abc import AsyncIterable, Awaitable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from os import PathLike
 from typing import Any, Generic, Self, TypeVar
 
 from durable_streams_client import client
+from durable_streams_client._blocking.exit_flush import has_ended_by_ctrl_c
 from durable_streams_client._blocking.loop_thread import Handoff, LoopThread
-from durable_streams_client._blocking.record_queue import Record, RecordQueue
-from durable_streams_client._blocking.threads import ThreadFuture
+from durable_streams_client._blocking.record_queue import BlockingRecordFuture, Record, RecordQueue
 from durable_streams_client._internal.encoding import encode_record
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 from durable_streams_client.streams import attempt, consumer, producer, stream
@@ -58,22 +59,32 @@ class Client(ForkSafeWrapper[client.Client]):
     and within half a second by an asynchronous exception, such as Dramatiq's time limit. The interrupt cancels the
     call, but a write may still take effect.
 
+    If the process exits without Ctrl-C while the client is open, the client flushes its producers as ``close`` does,
+    and logs a failure.
+
     In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
     ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
     """
 
     def _close(self) -> None:
+        is_interrupted = client.is_interrupt(sys.exception()) or has_ended_by_ctrl_c()
+        self._shut_down(flushes=not is_interrupted)
+
+    def _shut_down(self, *, flushes: bool) -> None:
         try:
-            self.loop.run(self.inner.aclose())
+            self.loop.run(self.inner._close(flushes=flushes))
         except ClientClosedError:
             return
+        except DurableStreamError:
+            self.loop.close()
+            raise
         self.loop.close()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._close()
+    def __exit__(self, _type: object, exc: BaseException | None, _traceback: object) -> None:
+        self._shut_down(flushes=client.is_normal_exit(exc))
 
 
 class Stream(ForkSafeWrapper[stream.Stream]):
@@ -151,20 +162,19 @@ class Producer(Wrapper[producer.Producer]):
         self._queue = RecordQueue(loop, inner)
 
     def _append(self, record: Any) -> "Future[AppendResult]":
-        return self._enqueue(self.inner._add_record, encode_record(record, self._get_content_type()))
+        return self._enqueue(encode_record(record, self._get_content_type()), is_batch=False)
 
     def _append_batch(self, data: Any) -> "Future[AppendResult]":
-        return self._enqueue(self.inner._add_batch, producer.encode_batch(data, self._get_content_type()))
+        return self._enqueue(producer.encode_batch(data, self._get_content_type()), is_batch=True)
 
     def _get_content_type(self) -> str:
         self.loop.check_usable()
         handle = self.inner._stream
         return handle.content_type or self.loop.run(handle.get_content_type())
 
-    def _enqueue(self, add: Callable[[bytes], producer.Acknowledgement], data: bytes) -> "Future[AppendResult]":
-        acknowledged: Future[AppendResult] = ThreadFuture()
-        acknowledged.set_running_or_notify_cancel()  # Make the future uncancellable.
-        self._queue.put([Record(add, data, acknowledged)])
+    def _enqueue(self, data: bytes, *, is_batch: bool) -> "Future[AppendResult]":
+        acknowledged = BlockingRecordFuture()
+        self._queue.put([Record(data, is_batch, acknowledged)])
         return acknowledged
 
 
@@ -202,9 +212,9 @@ class Attempt(Wrapper[attempt.Attempt]):
         return self._queue
 
     def _send(self, queue: RecordQueue, records: Sequence[bytes]) -> None:
-        add = self.inner._check_running()._add_record
+        self.inner._check_running()
         try:
-            queue.put([Record(add, record) for record in records])
+            queue.put([Record(record) for record in records])
         except DurableStreamError as error:
             raise self.loop.call(partial(self.inner._stop, error)) from None
 

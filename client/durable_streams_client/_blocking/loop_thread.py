@@ -11,6 +11,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from durable_streams_client._blocking.exit_flush import flush_at_exit, running_loops
 from durable_streams_client._blocking.threads import (
     ThreadFuture,
     call_in_thread,
@@ -67,7 +68,12 @@ class _EventLoop(asyncio.SelectorEventLoop):
         flags: int = 0,
     ) -> Any:
         # Bypass monkey patching. The patched function would start a hub and a thread pool for each lookup.
-        return await self.run_in_executor(None, _socket.getaddrinfo, host, port, family, type, proto, flags)
+        look_up = partial(_socket.getaddrinfo, host, port, family, type, proto, flags)
+        try:
+            addresses = self.run_in_executor(None, look_up)
+        except RuntimeError:  # Executors reject work once the main thread has ended, but a flush may need to connect.
+            return look_up()
+        return await addresses
 
 
 class LoopThread:
@@ -240,7 +246,8 @@ class LoopThread:
             if self._join_thread is None:
                 self._is_prepared_for_gevent = is_gevent_patched()
                 self._join_thread = start_thread(self._run_loop)
-                atexit.register(self.close)
+                running_loops.add(self.submit)
+                atexit.register(self._close_at_exit)
         return self._started.result()
 
     def _prepare_for_late_patch(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -276,6 +283,12 @@ class LoopThread:
                 ClientClosedError("this client was closed; the request may or may not have taken effect")
             )
 
+    def _close_at_exit(self) -> None:
+        try:
+            flush_at_exit()  # Threads and exit handlers may have appended since the main thread ended.
+        finally:
+            self.close()
+
     def close(self) -> None:
         """Cancel all tasks, stop the thread and fail the tracked futures."""
         if self._pid != os.getpid():
@@ -286,7 +299,8 @@ class LoopThread:
             self._join_thread = None
         if join_thread is None:
             return
-        atexit.unregister(self.close)
+        running_loops.discard(self.submit)
+        atexit.unregister(self._close_at_exit)
         loop = self._started.result()
         loop.call_soon_threadsafe(loop.stop)
         join_thread()

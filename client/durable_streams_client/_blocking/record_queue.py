@@ -6,38 +6,56 @@ Invariants:
   call, such as ``flush``, finds the record in the producer.
 - Queued records count toward the producer's ``buffered_bytes``, so draining never waits.
 - The producer closes the queue before it closes itself. A concurrent record is therefore either flushed or rejected.
+- A record whose call was interrupted is added before the records of later calls, or not at all.
 - The queue has no lock. A signal handler that interrupts ``put`` may call ``flush``, and the loop would wait forever.
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from functools import partial
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from durable_streams_client._blocking.loop_thread import LoopThread
-from durable_streams_client._blocking.threads import yield_to_greenlets
-from durable_streams_client.streams.producer import (
-    BUFFERED_RECORD_OVERHEAD_BYTES,
-    Acknowledgement,
-    Producer,
-    as_stream_error,
-)
+from durable_streams_client._blocking.threads import ThreadFuture, yield_to_greenlets
+from durable_streams_client.streams.producer import BUFFERED_RECORD_OVERHEAD_BYTES, Producer
+from durable_streams_client.streams.unflushed import RecordFuture
 from durable_streams_client.types import AppendResult
+
+
+class BlockingRecordFuture(ThreadFuture[AppendResult]):
+    """The future of a record for blocking callers. It cannot be cancelled."""
+
+    _failed: RecordFuture | None = None
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.set_running_or_notify_cancel()
+
+    def copy_outcome(self, ack: RecordFuture) -> None:
+        """Complete this future like the producer's own."""
+        if (error := ack.peek_exception()) is not None:
+            self._failed = ack
+            self.set_exception(error)
+        else:
+            self.set_result(ack.result())
+
+    def _wait(self, timeout_s: float | None) -> None:
+        super()._wait(timeout_s)
+        if self._failed is not None:
+            self._failed.exception()  # The caller is about to get the error.
 
 
 class Record(NamedTuple):
     """An encoded record.
 
     Attributes:
-        add: The method of the producer that accepts ``data``.
         data: The encoded record or batch.
+        is_batch: Whether ``data`` is a batch of its own.
         acknowledged: The future that receives the outcome, if the caller wants one.
     """
 
-    add: Callable[[bytes], Acknowledgement]
     data: bytes
-    acknowledged: Future[AppendResult] | None = None
+    is_batch: bool = False
+    acknowledged: BlockingRecordFuture | None = None
 
 
 class RecordQueue:
@@ -45,7 +63,6 @@ class RecordQueue:
 
     def __init__(self, loop: LoopThread, producer: Producer) -> None:
         self._loop = loop
-        self._producer = producer
         self._entries: deque[list[Record]] = deque()
         """The records of each call. The loop empties a list when it takes the records."""
         self._queued_bytes = 0
@@ -53,7 +70,7 @@ class RecordQueue:
         self._scheduled_at: int | None = None
         """The value of ``_drain_count`` at which a drain was last scheduled."""
         self._closed = False
-        producer._before_close = self._close
+        self._sink = producer._open_sink(self._close)
 
     def put(self, records: Sequence[Record]) -> None:
         """Queue records in order. Wait for the loop only if the buffer is full or the producer has stopped.
@@ -68,14 +85,15 @@ class RecordQueue:
             if not self._closed:
                 return
         if entry:  # Otherwise the last drain has taken the records.
-            self._loop.run(self._add_when_possible(entry))
+            waiting = deque(entry)
+            try:
+                self._loop.run(self._add_when_possible(waiting))
+            finally:
+                waiting.clear()  # After an interrupt, the loop may see later records before it sees the cancellation.
 
     def _try_put(self, entry: list[Record]) -> bool:
         cost = sum(map(_cost, entry))
-        producer = self._producer
-        if self._closed or producer._failure is not None:
-            return False
-        if producer._buffered_bytes + self._queued_bytes + cost > producer._config.buffered_bytes:
+        if self._closed or not self._sink.has_room(self._queued_bytes + cost):
             return False
         self._queued_bytes += cost
         self._entries.append(entry)
@@ -87,13 +105,14 @@ class RecordQueue:
             self._loop.post(self._drain)
             self._scheduled_at = drain_count
 
-    async def _add_when_possible(self, entry: list[Record]) -> None:
+    async def _add_when_possible(self, waiting: deque[Record]) -> None:
+        """Add records as space becomes free. The caller's thread may clear ``waiting`` at any time."""
         self._drain()
-        for record in entry:
-            while self._producer._must_wait_for_buffer(_cost(record)):
-                await self._producer._wait_for_buffer(_cost(record))
+        for record in waiting.copy():
+            while await self._sink.wait_for_room(_cost(record)):
                 self._drain()
-            self._producer._check_open()
+            if not waiting:
+                return
             self._add(record)
 
     def _drain(self) -> None:
@@ -111,21 +130,14 @@ class RecordQueue:
             entry.clear()
 
     def _add(self, record: Record) -> None:
-        acknowledged = record.acknowledged
-        unflushed = self._producer._unflushed
-        unflushed_count = unflushed.count
-        try:
-            ack = record.add(record.data)
-        except Exception as error:
-            self._producer._fail(as_stream_error(error))  # No later record may follow a dropped one.
-            error.__traceback__ = None  # It would grow with each queued record that raises the same failure.
-            unflushed.add(unflushed_count + 1)  # Raising has reset the count, but the error has reached no caller.
-            if acknowledged is not None:
-                acknowledged.set_exception(error)
+        ack = self._sink.add(record.data, record.is_batch)
+        if record.acknowledged is None:
             return
-        if acknowledged is not None:
-            ack.add_done_callback(partial(_copy_outcome, acknowledged))
-            self._loop.track(acknowledged)
+        if ack.done():
+            record.acknowledged.copy_outcome(ack)
+        else:
+            ack.add_done_callback(record.acknowledged.copy_outcome)
+            self._loop.track(record.acknowledged)
 
     def _close(self) -> None:
         if not self._closed:
@@ -135,10 +147,3 @@ class RecordQueue:
 
 def _cost(record: Record) -> int:
     return len(record.data) + BUFFERED_RECORD_OVERHEAD_BYTES
-
-
-def _copy_outcome(acknowledged: Future[AppendResult], ack: Acknowledgement) -> None:
-    if (error := ack.exception()) is not None:
-        acknowledged.set_exception(error)
-    else:
-        acknowledged.set_result(ack.result())

@@ -2,7 +2,8 @@
 
 - ``stream``: ``Stream``, the handle.
 - ``producer``: ``Producer``, for batched, idempotent appends.
-- ``unflushed``: the warning about a producer that is never flushed.
+- ``unflushed``: the flush of producers when their client closes.
+- ``record_sink``: the part of a producer that the blocking API uses.
 - ``consumer``: ``Consumer``, a tailing reader that resumes after failures, and its offset stores.
 - ``fetcher``, ``cursor``: the consumer's two parts, which fetch pages and track what its caller has received.
 - ``iterators``: ``ShieldedIterator``, which lets an async generator continue after its caller's timeout.

@@ -27,7 +27,8 @@ from durable_streams_client.errors import (
 )
 from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
-from durable_streams_client.streams.unflushed import UnflushedRecords
+from durable_streams_client.streams.record_sink import RecordSink
+from durable_streams_client.streams.unflushed import RecordFuture, UnflushedRecords
 from durable_streams_client.transport.send_window import SendWindow
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import AppendRequest, AppendResult, LeaseHolder, ProducerBatch, WriterLease, is_json
@@ -121,7 +122,7 @@ class _Batch:
 
     seq: int
     body: bytes
-    acks: list[Acknowledgement]
+    acks: list[RecordFuture]
     buffered_bytes: int
     closes_stream: bool = False
     releases_lease: bool = False
@@ -191,11 +192,11 @@ class Producer:
         self._config = config
         self._expected_stream_id = expected_stream_id
         self._accumulator = Accumulator(config)
-        self._acks: list[Acknowledgement] = []
+        self._acks: list[RecordFuture] = []
         """The futures of the records in the accumulator."""
         self._unacknowledged: deque[_Batch] = deque()
         """Batches in sequence order. Unsent batches are last."""
-        self._unflushed = UnflushedRecords(session, stream.path)
+        self._unflushed = UnflushedRecords(session, stream.path, self.flush)
         self._in_flight = 0
         self._has_gap = False
         """Whether the server is missing a batch. It rejects all later batches until that one is committed."""
@@ -214,7 +215,7 @@ class Producer:
         self._before_close: Callable[[], None] = lambda: None
         """Called just before the producer starts to reject records. The blocking API then adds its queued ones."""
         self._closes_stream = False
-        self._last_ack: Acknowledgement | None = None
+        self._last_ack: RecordFuture | None = None
         """The future of the batch that closes the stream or releases the lease."""
         self._stopped = asyncio.Event()
         """Set when the producer has failed, or is closed and has nothing left to send."""
@@ -254,7 +255,9 @@ class Producer:
         if self._buffered_bytes + cost > self._config.buffered_bytes:
             await self._wait_for_buffer(cost)
         self._check_open()
-        return self._add_record(data)
+        ack = self._add_record(data)
+        self._raise_if_failed()
+        return ack
 
     def replace_last(self, ack: Acknowledgement, record: Any) -> bool:
         """Replace the last record while it is still waiting for its batch, for example to merge two text deltas.
@@ -302,7 +305,9 @@ class Producer:
         body = encode_batch(data, await self._stream.get_content_type())
         await self._wait_for_buffer(len(body) + BUFFERED_RECORD_OVERHEAD_BYTES)
         self._check_open()
-        return self._add_batch(body)
+        ack = self._add_batch(body)
+        self._raise_if_failed()
+        return ack
 
     async def flush(self) -> None:
         """Wait until all records appended so far are committed.
@@ -404,12 +409,12 @@ class Producer:
             caller has closed or aborted the producer.
         """
         await self._stopped.wait()
-        self._unflushed.clear()
+        self._unflushed.dismiss()
         return self._failure or ClientClosedError("this producer was closed")
 
     def abort(self) -> None:
         """Stop the producer and drop the records not yet sent. Its writer lease is left to expire."""
-        self._unflushed.clear()
+        self._unflushed.dismiss()
         self._fail(ClientClosedError("this producer was aborted; batches in flight may still be committed"))
 
     async def aclose(self) -> None:
@@ -464,7 +469,7 @@ class Producer:
             self._raise_if_failed()
             self._closed = True
             self._closes_stream = close_stream
-            self._last_ack = asyncio.get_running_loop().create_future()
+            self._last_ack = RecordFuture()
             self._buffered_bytes += sum(map(len, encoded)) + BUFFERED_RECORD_OVERHEAD_BYTES * len(encoded)
             self._acks.append(self._last_ack)
             batch = self._queue_batch([*self._accumulator.drain(), *encoded])
@@ -476,19 +481,44 @@ class Producer:
         try:
             return await asyncio.shield(self._last_ack)
         except DurableStreamError:
-            self._unflushed.clear()
+            self._unflushed.dismiss()
             raise
+
+    # ---------------------------------------------------------------------------------------------------- blocking API
+
+    def _open_sink(self, before_close: Callable[[], None]) -> RecordSink:
+        """Return the interface for a queue of records, which ``before_close`` must drain."""
+        self._before_close = before_close
+        return RecordSink(self._has_room, self._wait_for_room, self._add_queued)
+
+    def _has_room(self, cost: int) -> bool:
+        return self._failure is None and self._buffered_bytes + cost <= self._config.buffered_bytes
+
+    async def _wait_for_room(self, cost: int) -> bool:
+        if self._must_wait_for_buffer(cost):
+            await self._wait_for_buffer(cost)
+            return True
+        self._check_open()
+        return False
+
+    def _add_queued(self, data: bytes, is_batch: bool) -> RecordFuture:
+        try:
+            return self._add_batch(data) if is_batch else self._add_record(data)
+        except Exception as error:
+            self._fail(as_stream_error(error))  # No later record may follow a dropped one.
+            return self._reject_record()
 
     # --------------------------------------------------------------------------------------------------------- sending
 
-    def _add_record(self, data: bytes) -> Acknowledgement:
+    def _add_record(self, data: bytes) -> RecordFuture:
         """Add an encoded record. The caller has checked that the producer is not closed and has buffer space."""
         size = len(data)
         accumulator = self._accumulator
         if not accumulator.fits(size):
             self._seal_batch()
-        self._raise_if_failed()
-        ack: Acknowledgement = asyncio.get_running_loop().create_future()
+        if self._failure is not None:
+            return self._reject_record()
+        ack = RecordFuture()
         self._acks.append(ack)
         self._buffered_bytes += size + BUFFERED_RECORD_OVERHEAD_BYTES
         self._unflushed.add()
@@ -501,17 +531,26 @@ class Producer:
                 self._request_slot()
         return ack
 
-    def _add_batch(self, body: bytes) -> Acknowledgement:
+    def _add_batch(self, body: bytes) -> RecordFuture:
         """Add an encoded batch, under the same conditions as ``_add_record``."""
         self._seal_batch()
-        self._raise_if_failed()
-        ack: Acknowledgement = asyncio.get_running_loop().create_future()
+        if self._failure is not None:
+            return self._reject_record()
+        ack = RecordFuture()
         cost = len(body) + BUFFERED_RECORD_OVERHEAD_BYTES
         self._buffered_bytes += cost
         self._unflushed.add()
         self._unacknowledged.append(_Batch(self._seq, body, [ack], cost))
         self._seq += 1
         self._send_queued()
+        return ack
+
+    def _reject_record(self) -> RecordFuture:
+        """Return the future of a record that has arrived after the producer's failure."""
+        assert self._failure is not None
+        self._unflushed.add()
+        ack = RecordFuture()
+        ack.fail(self._failure, self._unflushed)
         return ack
 
     def _must_wait_for_buffer(self, cost: int) -> bool:
@@ -526,7 +565,7 @@ class Producer:
 
     def _raise_if_failed(self) -> None:
         if self._failure is not None:
-            self._unflushed.clear()
+            self._unflushed.dismiss()
             raise self._failure
 
     def _check_open(self) -> None:
@@ -752,6 +791,7 @@ class Producer:
             return
         unknown = OutcomeUnknownError(f"this batch was in flight when another batch failed: {error}")
         self._failure = error
+        self._unflushed.failure = error
         self._stop()
         self._cancel_linger()
         failures = [
@@ -766,8 +806,7 @@ class Producer:
         self._buffered_bytes = 0
         for ack, failure in failures:
             if not ack.done():
-                ack.set_exception(failure)
-                ack.exception()  # Mark it as retrieved. Callers that ignore the future get the error from `flush`.
+                ack.fail(failure, self._unflushed)
         self._changed.set()
 
 

@@ -19,7 +19,7 @@ from durable_streams_client import ProducerConfig, errors, sync
 from durable_streams_client._blocking import record_queue
 from durable_streams_client.streams.producer import BUFFERED_RECORD_OVERHEAD_BYTES
 from durable_streams_client.types import AppendRequest, AppendResult
-from tests.client._blocking.support import TIMEOUT_S, frozen, interrupt_until_it_ends, is_waiting, poll
+from tests.client._blocking.support import TIMEOUT_S, TimeLimit, frozen, interrupt_until_it_ends, is_waiting, poll
 from tests.client.fake_transport import FakeTransport, make_client
 
 
@@ -143,6 +143,43 @@ def test_interrupted_wait_for_buffer_adds_nothing(stream: sync.Stream, transport
     assert transport.messages() == [1, 3]
 
 
+def test_interrupted_record_does_not_follow_later_one(stream, transport, monkeypatch):
+    """The interrupt arrives after the call has reached the loop, and the later record before the loop runs."""
+
+    def interrupt(coroutine):
+        stream.loop.submit(coroutine)
+        raise TimeLimit
+
+    with stream.producer(config=buffer_for(2)) as producer:
+        with frozen(stream.loop), monkeypatch.context() as patch:
+            patch.setattr(stream.loop, "run", interrupt)
+            with pytest.raises(TimeLimit):
+                producer.append("x" * 1000)
+            producer.append(2)
+        producer.flush()
+    assert transport.messages() == [2]
+
+
+def test_closing_client_flushes_queued_records(client, stream, transport):
+    producer = stream.producer(config=ProducerConfig(linger_s=3600))
+    for number in range(3):
+        producer.append(number)
+    client.close()
+    assert transport.messages() == [0, 1, 2]
+
+
+def test_closing_client_raises_unseen_failure_once(client, stream):
+    producer = stream.producer()
+    with frozen(stream.loop):
+        stream.loop.post(lambda: producer.inner._fail(errors.StreamClosedError("closed")))
+        producer.append(1)
+    with pytest.raises(errors.StreamClosedError):
+        client.close()
+    with pytest.raises(errors.ClientClosedError):
+        client.loop.check_usable()
+    client.close()
+
+
 @pytest.mark.parametrize("close", [sync.Producer.close, sync.Producer.close_stream])
 def test_close_flushes_record_whose_drain_is_not_scheduled_yet(
     stream: sync.Stream, transport: Transport, close: Callable[[sync.Producer], object], monkeypatch: pytest.MonkeyPatch
@@ -211,8 +248,10 @@ def test_failure_reaches_queued_record_and_next_call(stream: sync.Stream, transp
     with frozen(stream.loop):
         stream.loop.post(lambda: producer.inner._fail(error))
         ack = producer.append(1)
-    assert ack.exception(TIMEOUT_S) is error
+    poll(ack.done)
     assert producer.inner._unflushed.count == 1
+    assert ack.exception() is error
+    assert producer.inner._unflushed.count == 0
     with pytest.raises(errors.StreamClosedError):
         producer.append(2)
     assert transport.appends == []
@@ -231,13 +270,13 @@ def test_unexpected_error_fails_all_queued_records(
     assert len(raised.traceback) < len(acks)
 
 
-def test_closing_client_fails_queued_records(
+def test_closing_client_after_exception_fails_queued_records(
     client: sync.Client, stream: sync.Stream, transport: Transport, caplog: pytest.LogCaptureFixture
 ) -> None:
     producer = stream.producer(config=ProducerConfig(linger_s=3600))
     transport.is_stalled = True
     acks = [producer.append(number) for number in range(3)]
-    client.close()
+    client.__exit__(ValueError, ValueError(), None)
     assert all(isinstance(ack.exception(0), errors.ClientClosedError) for ack in acks)
     assert "3 record(s)" in caplog.text
     with pytest.raises(errors.ClientClosedError):

@@ -169,10 +169,10 @@ async def test_full_buffer_ends_the_linger() -> None:
     producer.abort()
 
 
-async def test_closing_the_client_fails_lingering_records_at_once() -> None:
+async def test_closing_the_client_without_flush_fails_lingering_records_at_once() -> None:
     client = make_client(FakeTransport())
     ack = await client.stream("s").producer(config=ProducerConfig(linger_s=9)).append("a")
-    await client.aclose()
+    await client.__aexit__(ValueError, ValueError(), None)
     assert isinstance(ack.exception(), e.ClientClosedError)
 
 
@@ -370,7 +370,7 @@ async def test_unexpected_exception_becomes_unknown_outcome(error: Exception) ->
         await producer.flush()
 
 
-async def test_closing_client_fails_producer() -> None:
+async def test_closing_client_without_flush_fails_producer() -> None:
     fake = FakeTransport()
     client = make_client(fake)
     stream = client.stream("s", content_type="text/plain")
@@ -379,7 +379,7 @@ async def test_closing_client_fails_producer() -> None:
     claiming = stream.producer("me", config=ONE_RECORD_BATCHES, auto_claim=True)
     await append_all(claiming, "1", "2")
     fake.respond(0, e.ProducerFencedError("", 4))
-    await client.aclose()
+    await client.__aexit__(ValueError, ValueError(), None)
     with pytest.raises(e.ClientClosedError):
         await lingering.append("1234567")
     with pytest.raises(e.ClientClosedError):
