@@ -80,6 +80,7 @@ function getHandler(frontend, request) {
       limits,
       leaseSeconds,
       fileOrigins,
+      requireFinishReason: settings.requireFinishReason,
       api: `/${frontend}/chat`,
       authenticate: ({ headers }) => JSON.parse(headers.get("x-login")),
       clientTools: ["locate"],

@@ -113,6 +113,7 @@ async def get_handler(request: Request) -> Any:
             drain_timeout_s=cluster.get("drainSeconds", 20),
             limits=ChatLimits(**limits),
             lease_duration_s=cluster.get("leaseSeconds", LEASE_DURATION_S),
+            require_finish_reason=cluster.get("requireFinishReason", True),
         )
         await resources.enter_async_context(client)
         await resources.enter_async_context(handlers[key])

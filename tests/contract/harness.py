@@ -4,7 +4,7 @@ One process per language serves both frontends. Each request scripts the backend
 
 - The header ``X-Login`` has the login as JSON, and ``X-Cluster`` has the cluster's addresses and the timeout. Its
   ``drainSeconds`` is the time for which the step ``close`` lets answers finish. Its ``prefix``, ``token``,
-  ``limits``, ``leaseSeconds`` and ``fileOrigins`` replace the defaults.
+  ``limits``, ``leaseSeconds``, ``fileOrigins`` and ``requireFinishReason`` replace the defaults.
   Each value of that header has its own handler.
 - The body's ``script`` has the model's chunks. The step ``{"wait": GATE}`` waits for ``Backend.open_gate``, and
   ``{"throw": TEXT}`` raises an exception. A response without a request runs the script of ``Page.set_script``.

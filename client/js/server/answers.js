@@ -89,7 +89,7 @@ export async function protectAnswer(cluster, path, generate, options = {}) {
   const writeUrl = cluster.urlOf(path);
   const source = writer.toSource(async (signal) => {
     const chunks = endToolCallsOnInterruption(endAfterFinish(await generate(signal)));
-    return requireFinishReason ? failIfTruncated(chunks) : chunks;
+    return requireFinishReason ? failIfTruncated(chunks, signal) : chunks;
   });
   return { source, stream: { writeUrl, readUrl, headers: helperHeaders, createIfMissing: false } };
 }

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.integration
 
 KEY = "k" * 40
 STORED_CHATS = Path(__file__).parents[1] / "ai" / "stored_chats"
+AI_SDK_6_PROJECT = Path(__file__).parents[2] / "interop" / "ai_sdk"
 
 
 def test_chat_handler(tmp_path: Path) -> None:
@@ -33,6 +34,7 @@ def test_backends_renew_leases_before_model_call() -> None:
         npm.run_script(Path(__file__).parent / "leases.test.mjs", [node.stream("")])
 
 
-def test_truncated_model_stream_fails_answer() -> None:
+@pytest.mark.parametrize("project", [AI_SDK_6_PROJECT, npm.JS_PACKAGE], ids=["AI SDK 6", "AI SDK 7"])
+def test_truncated_model_stream_fails_answer(project: Path) -> None:
     with running_server("--in-memory") as node:
-        npm.run_script(Path(__file__).parent / "truncation.test.mjs", [node.stream("")])
+        npm.run_script(Path(__file__).parent / "truncation.test.mjs", [node.stream("")], project=project)

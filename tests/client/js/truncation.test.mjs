@@ -1,11 +1,15 @@
 // Truncated model streams in both chat handlers and both protected helpers. The sources repeat what the frameworks emit.
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { describe, it } from "node:test";
-import { Cluster, protectAnswer, protectChatRun } from "durable-streams-cluster/server";
+import aiPackage from "ai/package.json" with { type: "json" };
+import { Cluster, protectAnswer, protectChatRun, stopAnswer } from "durable-streams-cluster/server";
 import * as aiSdk from "durable-streams-cluster/server/ai-sdk";
-import * as tanstack from "durable-streams-cluster/server/tanstack";
 
 const cluster = new Cluster({ url: process.argv[2] });
+const IS_VERSION_6 = aiPackage.version.startsWith("6.");
+/** The test project with AI SDK 6 lacks TanStack AI. */
+const tanstack = IS_VERSION_6 ? undefined : await import("durable-streams-cluster/server/tanstack");
 const WAY_OUT = /requireFinishReason: false/;
 const OPTIONAL = { requireFinishReason: false };
 
@@ -56,17 +60,24 @@ describe("AI SDK", { concurrency: true }, () => {
   const call = [openCall, { ...openCall, type: "tool-input-available", input: {} }];
   const step = (chunks) => [{ type: "start-step" }, ...chunks, { type: "finish-step" }];
   const answer = (chunks, finishReason) => [...step(chunks), { type: "finish", finishReason }];
-  const TRUNCATED = {
+  const INTERRUPTED = {
     "the reason interrupted": answer(text, "interrupted"),
     "an earlier model call that is interrupted": [...answer(text, "interrupted"), ...answer(text, "stop")],
+  };
+  const UNKNOWN = {
+    "an unknown reason": answer([...text, ...call], "other"),
+    "an unknown reason after an earlier open part": [...step([openCall]), ...answer(text, "other")],
+  };
+  const TRUNCATED = {
+    ...(IS_VERSION_6 ? {} : INTERRUPTED),
+    "an open step": [{ type: "start-step" }, ...openText],
     "the reason other in a text": answer(openText, "other"),
     "the reason other in reasoning": answer([{ type: "reasoning-start", id: "r" }], "other"),
     "the reason other in a tool's input": answer([openCall], "other"),
   };
   const COMPLETE = {
     "the token limit": answer(openText, "length"),
-    "an unknown reason": answer([...text, ...call], "other"),
-    "an unknown reason after an earlier open part": [...step([openCall]), ...answer(text, "other")],
+    "the reason other without a step": [...text, { type: "finish", finishReason: "other" }],
     "a finish chunk without a reason": answer(openText),
     "no finish chunk": openText,
   };
@@ -94,14 +105,33 @@ describe("AI SDK", { concurrency: true }, () => {
     });
   }
 
+  for (const [name, chunks] of Object.entries(UNKNOWN)) {
+    it(`fails an answer with ${name} only in the handler of version 6`, async () => {
+      assert.equal((await ask(aiSdk, play(chunks))).status, IS_VERSION_6 ? "failed" : "finished");
+      assert.equal((await ask(aiSdk, play(chunks), OPTIONAL)).status, "finished");
+      assert.equal((await write(protectAnswer, play(chunks))).error, undefined);
+    });
+  }
+
+  it("logs nothing if a stop makes the source end within a step", async (context) => {
+    const log = context.mock.method(console, "error");
+    const path = crypto.randomUUID();
+    const { source } = await protectAnswer(cluster, path, async function* (signal) {
+      yield { type: "start-step" };
+      await Promise.all([once(signal, "abort"), stopAnswer(cluster, path)]);
+    });
+    await source.next();
+    assert.equal(log.mock.callCount(), 0);
+  });
+
   it("keeps the text and the metadata of a truncated answer, and lets its source end", async () => {
     let hasEnded = false;
     const { message } = await ask(aiSdk, async function* () {
-      yield* text;
-      yield { type: "finish", finishReason: "interrupted", messageMetadata: { tokens: 1 } };
+      yield* step(text);
+      yield { type: "finish", finishReason: IS_VERSION_6 ? "other" : "interrupted", messageMetadata: { tokens: 1 } };
       hasEnded = true;
     });
-    assert.equal(message.parts[0].text, "Half");
+    assert.equal(message.parts[1].text, "Half");
     assert.equal(message.metadata.tokens, 1);
     assert.ok(hasEnded);
   });
@@ -112,7 +142,7 @@ describe("AI SDK", { concurrency: true }, () => {
   });
 });
 
-describe("TanStack AI", { concurrency: true }, () => {
+describe("TanStack AI", { concurrency: true, skip: !tanstack }, () => {
   const started = { type: "RUN_STARTED", threadId: "t", runId: "r" };
   const finished = { ...started, type: "RUN_FINISHED" };
   const text = [

@@ -23,6 +23,7 @@ from durable_streams_client.ai.ai_sdk.messages import (
     validate_chunk,
 )
 from durable_streams_client.ai.ai_sdk.progress import ResponseMeter
+from durable_streams_client.ai.ai_sdk.truncation import TruncationDetector
 from durable_streams_client.ai.chats.answer_writer import ResponseEndedError, ResponseWriter
 from durable_streams_client.ai.chats.chunk_writer import ChunkWriter, merge_deltas
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
@@ -60,10 +61,6 @@ NEW_WORK_TYPES = ("start-step", "tool-input-start", "tool-input-available")
 """The chunks with which a source begins a step or a tool call."""
 RESERVED_METADATA = ("responseId", "responseStatus")
 DONE_EVENT = b"data: [DONE]\n\n"
-_TRUNCATION_ERROR = (
-    'the provider\'s stream ended before the response was complete: the finish reason is "interrupted"; '
-    'if your server never sends one, remove "finishReason" from the finish chunk'
-)
 
 
 async def create_response(
@@ -166,6 +163,7 @@ class UIMessageSink:
         self._terminal: Chunk = {"type": "finish"}
         """The source's last chunk. It is written with the close, so that the lease's error cannot follow it."""
         self._step_has_results = False
+        self._truncation = TruncationDetector()
 
     async def append(self, chunk: Chunk) -> None:
         """Write a chunk of the source. If it ends a step with tool results, wait until they are committed."""
@@ -181,6 +179,7 @@ class UIMessageSink:
         if not self._is_copy:
             validate_chunk(chunk)
             self._check_limits(chunk)
+            self._truncation.observe(chunk)
             chunk = _protect_metadata(chunk)
             if kind == "error":  # Agent frameworks put an exception's text here.
                 chunk = {**chunk, "errorText": self._report_failure(ModelError(chunk["errorText"]))}
@@ -194,12 +193,14 @@ class UIMessageSink:
         if metadata := chunk.get("messageMetadata"):
             await self._writer.write({"type": "message-metadata", "messageMetadata": metadata})
 
+    def require_complete(self) -> None:
+        """Raise ``ModelError`` if the source has ended within a step, or has relayed a truncated model stream."""
+        self._truncation.require_complete()
+
     async def finish(self) -> None:
-        """End a response whose source is exhausted. It fails if the AI SDK has reported a truncated model stream."""
+        """End a response whose source is exhausted."""
         if self._is_copy:
             await self._close([self._terminal])
-        elif self._terminal.get("finishReason") == "interrupted":
-            await self.fail(self._report_failure(ModelError(_TRUNCATION_ERROR)))
         else:
             await self._close(end_chunks(self._terminal))
 

@@ -84,6 +84,10 @@ class ResponseSink(Protocol):
         """Write a chunk of the source."""
         ...
 
+    def require_complete(self) -> None:
+        """Raise ``ModelError`` if the chunks of an exhausted source show that it was truncated."""
+        ...
+
     async def finish(self) -> None:
         """End a response whose source is exhausted."""
         ...
@@ -106,11 +110,14 @@ class ResponseWriter:
         drain_timeout_s: float,
         lease_duration_s: float,
         format_error: Callable[[Exception], str],
+        *,
+        require_finish_reason: bool = True,
     ) -> None:
         if not 0 <= flush_interval_s < math.inf:
             raise ValueError(f"flush_interval_s must be finite and not negative, got {flush_interval_s}")
         self._flush_interval_s = flush_interval_s
         self._drain_timeout_s = drain_timeout_s
+        self._require_finish_reason = require_finish_reason
         self.lease_duration_s = lease_duration_s
         self.format_error = format_error
         self.is_shutting_down = False
@@ -268,6 +275,8 @@ class ResponseWriter:
                 copied_chunks += 1
                 if copied_chunks % CHUNKS_PER_YIELD == 0:
                     await asyncio.sleep(0)
+        if self._require_finish_reason:
+            sink.require_complete()
 
 
 def _get_source_error(copying: "asyncio.Task[None]") -> BaseException | None:

@@ -61,6 +61,7 @@ class ChatBackend:
         drain_timeout_s: float = DRAIN_TIMEOUT_S,
         lease_duration_s: float = LEASE_DURATION_S,
         format_error: Callable[[Exception], str] = format_default_error,
+        require_finish_reason: bool = True,
     ) -> None:
         """Configure how chats are stored.
 
@@ -81,9 +82,17 @@ class ChatBackend:
             format_error: A function that converts an exception to the error text for readers. The default returns a
                 generic message, because exceptions can contain secrets, except for an ``UnsupportedPartError``. If the
                 source yields an error event, the function receives its text as a ``ModelError``.
+            require_finish_reason: Whether a truncated source fails its response, such as one that starts a run or a
+                step and does not end it. With False, such an answer looks complete.
         """
         self._file_origins = parse_file_origins(file_origins)
-        self._writer = ResponseWriter(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
+        self._writer = ResponseWriter(
+            flush_interval_s,
+            drain_timeout_s,
+            lease_duration_s,
+            format_error,
+            require_finish_reason=require_finish_reason,
+        )
         self._client = client
         self._prefix = prefix or self._default_prefix
         self._store = ChatStore(client, self._prefix, ttl_s)

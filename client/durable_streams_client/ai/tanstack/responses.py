@@ -74,6 +74,8 @@ class AgUiSink:
         """The error text of each tool call whose subagent has failed."""
         self._terminal: Chunk | None = None
         """A ``RUN_FINISHED``, held back so that it can release the lease if it turns out to be the last event."""
+        self._is_run_open = False
+        """Whether the source has sent a ``RUN_STARTED``, and no ``RUN_FINISHED`` since."""
         # Until the response has started, the final message must not disturb another response.
         final_event = {**marker(RESPONSE_ENDED, response_id), "error": self._expiry_text}
         lease = WriterLease(writer.lease_duration_s, encode_chunks([final_event]))
@@ -119,13 +121,24 @@ class AgUiSink:
         if self._terminal is not None:
             await self._write(self._terminal)
             self._terminal = None
-        if chunk.get("type") != "RUN_STARTED":
+        if chunk.get("type") == "RUN_STARTED":
+            self._is_run_open = True
+        else:
             for event in self._open_items.missing_run_start():
                 await self._write(event)
         if chunk.get("type") == "RUN_FINISHED":
+            self._is_run_open = False
             self._terminal = chunk
         else:
             await self._write(self._whitespace.apply(chunk))
+
+    def require_complete(self) -> None:
+        """Raise ``ModelError`` if the source has ended within a run."""
+        if self._is_run_open:
+            raise ModelError(
+                "the source ended before the response was complete: its last run has no RUN_FINISHED; "
+                "if it ends this way on purpose, pass require_finish_reason=False to TanStackChats"
+            )
 
     async def finish(self) -> None:
         """End a response whose source is exhausted."""

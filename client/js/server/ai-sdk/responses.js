@@ -122,7 +122,7 @@ async function* toStoredChunks(source, meter, isAbortFailure, modelCall, require
   /** @type {Chunk} */
   let terminal = { type: "finish" };
   let isInterrupted = false;
-  const truncation = new TruncationDetector();
+  const truncation = new TruncationDetector({ isVersion6: await isVersion6Installed() });
   for await (const chunk of source) {
     if (terminal.type !== "finish") {
       // Pages stop at an error or an abort, so nothing more is stored. The source may still end and run its callbacks.
@@ -144,8 +144,13 @@ async function* toStoredChunks(source, meter, isAbortFailure, modelCall, require
     }
   }
   if (isInterrupted) throw new Error(SHUTDOWN_MESSAGE);
-  if (requireFinishReason) truncation.requireComplete();
+  if (requireFinishReason && !modelCall.signal.aborted) truncation.requireComplete();
   yield { type: END, terminal };
+}
+
+/** Return whether the application has AI SDK 6. The package exports no version, but only 7 knows this reason. */
+async function isVersion6Installed() {
+  return !(await isValidChunk({ type: "finish", finishReason: "interrupted" }));
 }
 
 /**
