@@ -39,7 +39,7 @@ export function chatConnection({ api, shareId, ...options }) {
   return {
     subscribe: (signal = new AbortController().signal) => session.subscribe(signal),
     // A stop does not abort the request, because it needs the response ID in the reply. Neither does the end of the
-    // subscription, which would lose a waiting question.
+    // subscription, which would lose a question that waits for another member's answer.
     async send(messages, data, _signal, run) {
       if (isPaged) throw new TypeError(PAGING_TEXT);
       await session.send(messages, data, run);

@@ -5,7 +5,8 @@
  * - `unsent`: Another member's answer had not finished.
  * - `deleted`: The chat was deleted while the question was waiting or queued.
  * - `conflict`: The request does not fit a change from elsewhere.
- * @typedef {"unsent" | "deleted" | "conflict"} FailureKind
+ * - `disconnected`: The chat was disconnected before the request could be sent.
+ * @typedef {"unsent" | "deleted" | "conflict" | "disconnected"} FailureKind
  */
 
 /**
@@ -22,6 +23,7 @@ const TEXTS = {
   unsent: "Your message was not sent, because another member's answer had not finished. Send it again.",
   deleted: "The chat was deleted.",
   conflict: "The chat was changed in another tab. Check the new messages and try again.",
+  disconnected: "Your message was not sent, because you had left the chat. Send it again.",
 };
 
 /**

@@ -50,6 +50,7 @@ const FAILED_ANSWER_TEXT = "The answer was interrupted.";
  * @property {string | undefined} lastId The ID of its last message.
  * @property {Delivery} delivery
  * @property {number} failureCount
+ * @property {boolean} [isInFlight]
  * @property {boolean} wasQueued Whether the AI SDK's queue has sent it, without an action of the user.
  * @property {Error} [conflict] The backend's refusal with status 409 or 423, until the page has loaded the change.
  * @property {"active" | "ended"} [wait] The state of a question's wait for another member's answer, if it has had one.
@@ -300,11 +301,26 @@ export class Synchronizer {
   #wake() {
     // The caller finishes first. For example, React's StrictMode connects, disconnects and connects again.
     queueMicrotask(() => {
+      this.#failAbandonedRequest();
       if (!this.#step) this.#run();
+      else if (this.#chooseState() === "idle") this.#step.controller.abort();
     });
     // The first load can be large, and everything else has to wait for it anyway.
     const isFirstLoad = this.#step?.state === "loading" && !this.#conversation.isLoaded;
-    if (!isFirstLoad || this.#chooseState() === "idle") this.#step?.controller.abort();
+    if (!isFirstLoad) this.#step?.controller.abort();
+  }
+
+  /**
+   * Fail the request of a disconnected chat unless it can be sent at once. Later, another user may have logged in.
+   * A question keeps waiting for another member's answer, because `useKeptChat` must send it from a hidden chat.
+   */
+  #failAbandonedRequest() {
+    const request = this.#request;
+    if (!request || request.isInFlight || !this.#connection.isReleased) return;
+    if (request.wait || isStreaming(this.#conversation.foreignAnswer)) return;
+    const isBlocked = this.#step?.state === "sending" || this.#step?.state === "stopping";
+    if (!isBlocked && !request.wasQueued && this.#chooseState() === "sending") return;
+    this.#failRequest(request, createFailure("disconnected"));
   }
 
   async #run() {
@@ -491,10 +507,13 @@ export class Synchronizer {
     /** @param {UIMessage | undefined} altered */
     const encode = (altered) => ({ ...this.#conversation.encodeChange(messages, altered), answerId });
     let response;
+    request.isInFlight = true;
     try {
       response = await this.#routes.send({ ...request.options, messages }, encode);
     } catch (error) {
+      request.isInFlight = false;
       if (this.#request === request) this.#handleSendError(request, /** @type {Error} */ (error));
+      this.#failAbandonedRequest();
       return;
     }
     if (this.#request === request) this.#request = undefined;

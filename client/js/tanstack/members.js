@@ -13,7 +13,7 @@ const BUSY_TEXT = "Another member's answer is in progress.";
 const UNFINISHED_TEXT = "Your message was not sent, because another member's answer had not finished. Send it again.";
 const DELETED_TEXT = "The chat was deleted.";
 
-/** A question has stopped waiting for another member's answer. */
+/** A question has stopped waiting, for example for another member's answer. */
 export class NotSentError extends Error {
   constructor(message = UNFINISHED_TEXT) {
     super(message);

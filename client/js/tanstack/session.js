@@ -43,7 +43,7 @@ import { Wait } from "./wait.js";
  * - `settled`: It needs no response, because that has ended or the chat no longer waits for its tool results.
  * - `retryable`: A question has failed for a temporary reason. The page keeps its messages until the chat changes.
  * - `withheld`: It was not sent, because the first load has failed, another member's answer is unfinished, or the user
- *   has stopped it.
+ *   has stopped it or left the chat.
  * - `failed`: The page returns to the stored messages.
  * @typedef {{state: "accepted", history: History, decisions?: Run["resume"]}
  *   | {state: "settled", decisions?: Run["resume"]}
@@ -53,6 +53,7 @@ import { Wait } from "./wait.js";
 /** How long a request waits for a history that it can do without. */
 const OPTIONAL_LOAD_TIMEOUT_MS = 5000;
 const UNSEEN_ANSWER_TEXT = "Your change was not saved, because another member's answer was in progress.";
+const UNSUBSCRIBED_TEXT = "Your message was not sent, because you had left the chat. Send it again.";
 const STEP_ENDED_TEXT = "the chat is not waiting for these tool results or approvals";
 
 export class Session {
@@ -66,6 +67,8 @@ export class Session {
   #queue = new HeldQueue();
   #answers = new StoredAnswers();
   #questions = new ShownQuestions();
+  /** @type {AbortSignal | undefined} The signal of the latest subscriber. */
+  #subscription;
   /** @type {FirstLoad | undefined} */
   #firstLoad;
   /** @type {Promise<Outcome> | undefined} The page's latest request, until the page shows its outcome. */
@@ -108,6 +111,7 @@ export class Session {
     this.#isInherited = true;
     if (this.#client.error.kind === "request") this.#client.error = { kind: "none" };
     if (this.#finishedId === this.#client.requestId) this.#wait.discardMessages();
+    this.#subscription = signal;
     this.#firstLoad = new FirstLoad(this.#backend, signal);
     try {
       let history = await this.#firstLoad.history;
@@ -285,6 +289,12 @@ export class Session {
     }
     // Without this load, the request would upload the turns that other pages have added.
     if (this.#backend.cachedResponseId !== view.responseId) await this.#tryLoadHistory();
+    // Another user may have logged in since the page has unsubscribed. A question keeps waiting for another member's
+    // answer, because `useKeptChat` must send it from a hidden chat.
+    const followsMember = canWait && (awaitedResponseId || this.#foreignStep);
+    if (this.#subscription?.aborted && !followsMember) {
+      return { state: "withheld", error: new NotSentError(UNSUBSCRIBED_TEXT) };
+    }
     try {
       const fields = { ...change, data, runId, tools, resume, awaitedResponseId };
       const history = await this.#backend.send(fields, run.headers);

@@ -478,6 +478,65 @@ test("makes no request after it has been disconnected", async () => {
   assert.equal(page.requests.size, 0);
 });
 
+/** Assert that a disconnected page keeps its questions with an error, and makes no further request. */
+async function assertUnsent(page, texts) {
+  await advance(1000);
+  assert.equal(page.requests.size, 0);
+  assert.deepEqual(textsOf(page.chat.messages), texts);
+  assert.match(page.chat.error.message, /you had left the chat/);
+}
+
+for (const hasFailed of [false, true]) {
+  test(`does not send a message after a disconnect during a ${hasFailed ? "failed" : "slow"} first load`, async () => {
+    const page = new Page();
+    page.chat.sendMessage({ text: "one" });
+    await advance();
+    if (hasFailed) await page.respond("/api/chat/c", new Response("", { status: 503 }));
+    page.disconnect();
+    await assertUnsent(page, ["one"]);
+  });
+}
+
+test("does not repeat a conflicting message after a disconnect", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  await advance();
+  page.disconnect();
+  await page.respond("/api/chat", new Response("", { status: 409 }));
+  await assertUnsent(page, ["one"]);
+});
+
+test("does not send a message after a disconnect during the previous request", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  await advance();
+  page.chat.sendMessage({ text: "two" });
+  await advance();
+  page.disconnect();
+  await page.respond("/api/chat", new Response("", { status: 503 }));
+  await assertUnsent(page, ["one", "two"]);
+});
+
+test("sends a message that needs no wait, although a disconnect follows at once", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  page.disconnect();
+  const { body } = await page.beginAnswer();
+  assert.deepEqual(textsOf(body.messages), ["one"]);
+  assert.equal(page.chat.error, undefined);
+});
+
+test("keeps a waiting message if the chat is connected again at once, as in StrictMode", async () => {
+  const page = new Page();
+  page.chat.sendMessage({ text: "one" });
+  await advance();
+  page.disconnect();
+  page.chat.connect();
+  await page.load();
+  const { body } = await page.beginAnswer();
+  assert.deepEqual(textsOf(body.messages), ["one"]);
+});
+
 // Several members
 
 const CLIENT_PART = { type: "tool-locate", toolCallId: "other", state: "input-available", input: 1 };

@@ -664,6 +664,28 @@ test("a new client of a kept connection executes a client tool whose result was 
   await waitForText([next], ["client_tool", "An answer"]);
 });
 
+test("a question stays unsent if its page unsubscribes during the previous request", async (t) => {
+  const app = new Application(t);
+  let release;
+  const outage = new Promise((resolve) => (release = () => resolve(new Response(null, { status: 503 }))));
+  let postCount = 0;
+  const network = ({ body }, send) => (body && ++postCount === 1 ? outage : send());
+  const page = app.createPage({ network, queue: "interrupt" });
+  page.subscribe();
+  await eventually(() => assert.equal(page.getConnectionStatus(), "connected"));
+  page.sendMessage("first text");
+  await eventually(() => assert.equal(postCount, 1));
+  page.sendMessage("second text");
+  await eventually(() => assert.deepEqual(textOf(page.getMessages()), ["first text", "second text"]));
+  page.unsubscribe();
+  release();
+  const next = app.createPage({ connection: page.keptConnection });
+  await eventually(() => assert.match(next.currentError()?.message, /you had left the chat/));
+  next.subscribe();
+  await waitForText([next], ["first text", "second text"]);
+  assert.equal(postCount, 1);
+});
+
 test("an unsent question that its user has removed does not go with the next one", async (t) => {
   const { ann, bob, release } = await openWaitingTeam(t, "text");
   await bob.stopResponse();

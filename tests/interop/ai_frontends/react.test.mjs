@@ -40,7 +40,8 @@ function mount(t, wrapper, shouldSend = () => false) {
     return null;
   }
   const root = create(createElement(wrapper, null, createElement(Chat)));
-  t.after(() => root.unmount());
+  page.unmount = () => root.unmount();
+  t.after(page.unmount);
   return page;
 }
 
@@ -67,6 +68,19 @@ for (const [mode, wrapper] of Object.entries({ "with StrictMode": StrictMode, "w
     assert.deepEqual(textOf(await app.messages()), texts);
     assert.equal(Math.min(...page.loadedCounts), 400);
     assert.equal(page.mountCount, wrapper === StrictMode ? 2 : 1);
+  });
+
+  test(`a question that waits for the history is not sent after an unmount, ${mode}`, async (t) => {
+    const fetch = t.mock.method(globalThis, "fetch", async () => new Response(null, { status: 503 }));
+    t.mock.method(console, "warn", () => {});
+    const page = mount(t, wrapper);
+    await eventually(() => assert.ok(page.sendMessage && fetch.mock.callCount() > 0));
+    const sending = page.sendMessage("text");
+    await eventually(() => assert.deepEqual(textOf(page.messages), ["text"]));
+    page.unmount();
+    await sending;
+    const posts = fetch.mock.calls.filter(({ arguments: [, init] }) => init.method === "POST");
+    assert.deepEqual(posts, []);
   });
 
   test(`a question during an answer is stored at once, ${mode}`, async (t) => {
