@@ -5,10 +5,12 @@ imports the module and calls the name. This serializer checks all names first, a
 """
 
 import dataclasses
+import importlib.util
 import sys
 from collections.abc import Iterator
 from datetime import datetime
 from enum import Enum
+from importlib.machinery import PathFinder
 from typing import Any
 
 import ormsgpack
@@ -43,7 +45,8 @@ class DataSerializer(SerializerProtocol):
 
     It loads LangGraph's safe types, such as messages, dates, sets and paths. From modules that are already imported, it
     also loads their subclasses, dataclasses, enums, named tuples, and Pydantic's models and secrets. Their constructors
-    and validators run. An object whose class is not at the top level of its module loads as plain data.
+    and validators run. An object loads as plain data if its module no longer exists, or if its class is not at the top
+    level of that module.
     """
 
     def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
@@ -68,8 +71,8 @@ class DataSerializer(SerializerProtocol):
             The value.
 
         Raises:
-            ValueError: The value names a function, another kind of class, or a module that is not imported, or it has
-                another encoding, such as pickle.
+            ValueError: The value names a function, another kind of class, or a module that exists but is not
+                imported, or it has another encoding, such as pickle.
         """
         encoding, payload = data
         classes = set()
@@ -121,6 +124,8 @@ def _check_call(code: int, call: Any) -> bool:
     if not is_method and (module, name) in SAFE_MSGPACK_TYPES:
         return True
     if sys.modules.get(module) is None:
+        if not _module_exists(module):
+            return False  # The class has moved with its module.
         raise _refuse(
             f"the module of {target!r:.200} is not imported", "Import it first, or pass a serde that allows the class"
         )
@@ -132,6 +137,27 @@ def _check_call(code: int, call: Any) -> bool:
     if _is_shadowed_nested_class(module, name):
         return False
     raise _refuse(f"{target!r:.200} is not a data class", remedy)
+
+
+def _module_exists(module: str) -> bool:
+    """Return whether a module has code that could be imported, without importing it or its packages."""
+    parts = module.split(".")
+    if "" in parts:
+        return False
+    search_path: list[str] = []
+    has_code = False
+    for index, part in enumerate(parts):
+        imported = sys.modules.get(".".join(parts[: index + 1]))
+        if imported is not None:
+            search_path = list(vars(imported).get("__path__", ()))
+            continue
+        # With a dotted name, both functions need the parent package to be imported.
+        spec = importlib.util.find_spec(part) if index == 0 else PathFinder.find_spec(part, search_path)
+        if spec is None:
+            return False
+        search_path = list(spec.submodule_search_locations or ())
+        has_code = spec.origin is not None  # A removed package can leave a directory that has only __pycache__.
+    return has_code
 
 
 def _is_shadowed_nested_class(module: str, name: str) -> bool:

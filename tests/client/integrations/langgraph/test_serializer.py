@@ -173,6 +173,35 @@ def test_imports_no_module(serde: Any, tmp_path: Path, monkeypatch: pytest.Monke
     assert "unimported" not in sys.modules
 
 
+@pytest.fixture
+def shop_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a package that is on the search path, and whose modules fail if they are imported."""
+    package = tmp_path / "shop"
+    (package / "namespace").mkdir(parents=True)
+    (package / "emptied" / "__pycache__").mkdir(parents=True)
+    for name in ("__init__.py", "schemas.py", "namespace/schemas.py"):
+        (package / name).write_text("raise SystemExit('imported')")
+    monkeypatch.syspath_prepend(tmp_path)
+    return package
+
+
+@pytest.mark.parametrize("is_package_imported", [False, True])
+def test_loads_plain_data_only_if_module_is_gone(
+    serde: Any, shop_package: Path, monkeypatch: pytest.MonkeyPatch, is_package_imported: bool
+) -> None:
+    if is_package_imported:
+        package = ModuleType("shop")
+        package.__path__ = [str(shop_package)]
+        monkeypatch.setitem(sys.modules, "shop", package)
+    gone = ["gone", "gone.models", "shop.models", "shop.emptied", "shop.namespace.models", "shop.schemas.os", ".os", ""]
+    for module in gone:
+        for code in (jsonplus.EXT_CONSTRUCTOR_KW_ARGS, jsonplus.EXT_PYDANTIC_V2):
+            assert serde.loads_typed(pack(code, [module, "Order", {"item": "lamp"}])) == {"item": "lamp"}
+    for module in ("shop.schemas", "shop.namespace.schemas"):
+        with pytest.raises(ValueError, match="is not imported"):
+            serde.loads_typed(pack(jsonplus.EXT_PYDANTIC_V2, [module, "Order", {}]))
+
+
 @pytest.mark.parametrize("place", ["checkpoint", "value", "metadata", "write"])
 def test_checks_every_part_of_a_checkpoint(client: sync.Client, tmp_path: Path, place: str) -> None:
     path = tmp_path / "created"
