@@ -2,6 +2,8 @@
 
 import errno
 import os
+import re
+import secrets
 import stat
 import sys
 from collections.abc import Iterator
@@ -12,6 +14,9 @@ from typing import BinaryIO
 
 if sys.platform != "win32":
     import fcntl
+
+_TOKEN_BYTES = 8
+"""The size of the random part of a temporary file's name."""
 
 
 def full_fsync(fd: int, *, data_only: bool = False) -> None:
@@ -48,10 +53,11 @@ def fsync_directory(directory: Path) -> None:
 
 
 @contextmanager
-def open_atomic(
-    path: Path, *, mode: int = 0o666, keeps_access: bool = True, suffix: str = ".tmp"
-) -> Iterator[BinaryIO]:
+def open_atomic(path: Path, *, mode: int = 0o666, keeps_access: bool = True) -> Iterator[BinaryIO]:
     """Yield a temporary file that durably replaces ``path`` if the block succeeds, and is deleted otherwise.
+
+    The temporary file is named ``NAME.RANDOM.part``, because a user may have a file with any predictable name. If the
+    process crashes, the file remains until :func:`delete_temporary_files` is called.
 
     Root may call this in a directory where another user can create links. A link at ``path`` is therefore replaced and
     not followed, and the temporary file is created exclusively and changed only through its descriptor.
@@ -60,14 +66,12 @@ def open_atomic(
         path: The file to create or replace.
         mode: The permissions of a new file, before the umask applies.
         keeps_access: Whether a replaced regular file keeps its permissions and, if possible, its owner and group.
-        suffix: The suffix of the temporary file. Concurrent writers of one path need different suffixes.
 
     Raises:
         OSError: The file cannot be written, synced or renamed.
     """
     previous = _stat_regular_file(path) if keeps_access else None
-    temporary = path.with_name(path.name + suffix)
-    temporary.unlink(missing_ok=True)  # A writer that crashed may have left it.
+    temporary = path.with_name(f"{path.name}.{secrets.token_hex(_TOKEN_BYTES)}.part")
     initial_mode = mode if previous is None else 0o600
     try:
         with open(temporary, "xb", opener=partial(os.open, mode=initial_mode)) as file:
@@ -83,6 +87,18 @@ def open_atomic(
         raise
     if os.access(path.parent, os.R_OK):  # A directory with only write permission cannot be opened to sync it.
         fsync_directory(path.parent)
+
+
+def delete_temporary_files(path: Path) -> None:
+    """Delete the temporary files that crashed writers of ``path`` have left, as far as this user may.
+
+    This lists the directory, and makes a concurrent :func:`open_atomic` of the same path fail.
+    """
+    pattern = re.compile(rf"{re.escape(path.name)}\.[0-9a-f]{{{2 * _TOKEN_BYTES}}}\.part")
+    with suppress(OSError):
+        for entry in path.parent.iterdir():
+            if pattern.fullmatch(entry.name):
+                entry.unlink()
 
 
 def _stat_regular_file(path: Path) -> os.stat_result | None:

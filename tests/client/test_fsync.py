@@ -65,3 +65,24 @@ def test_writes_into_directory_that_cannot_be_read(tmp_path: Path, monkeypatch: 
     with fsync.open_atomic(tmp_path / "file") as file:
         file.write(b"new")
     assert (tmp_path / "file").read_bytes() == b"new"
+
+
+async def test_keeps_files_with_similar_names(tmp_path: Path) -> None:
+    suffixes = (".tmp", ".new", ".part", ".20270101.part", ".lock")
+    neighbors = [tmp_path / f"offsets.json{suffix}" for suffix in suffixes]
+    for neighbor in neighbors:
+        neighbor.write_text("mine")
+    await FileOffsetStore(tmp_path / "offsets.json").save("name", "1")
+    assert [neighbor.read_text() for neighbor in neighbors] == ["mine"] * len(neighbors)
+
+
+@posix_only
+async def test_deletes_only_its_own_leftover_temporary_file(tmp_path: Path) -> None:
+    path = tmp_path / "offsets.json"
+    with fsync.open_atomic(path) as crashed:
+        leftover = Path(crashed.name)
+    path.unlink()
+    leftover.touch()
+    with fsync.open_atomic(tmp_path / "other.json"):
+        await FileOffsetStore(path).save("name", "1")
+    assert {entry.name for entry in tmp_path.iterdir()} == {"offsets.json", "offsets.json.lock", "other.json"}

@@ -17,6 +17,15 @@ from tests.support.server_process import LOOPBACK, Server, wait_until
 pytestmark = pytest.mark.nightly(part="e2e")
 
 TEXT = {"content-type": "text/plain"}
+FREEZE_IDENTITY = """
+import sys
+
+def refuse_replacement(event, arguments):
+    if event == "os.rename" and str(arguments[1]).endswith("/identity"):
+        raise PermissionError("the identity file is frozen")
+
+sys.addaudithook(refuse_replacement)
+"""
 
 
 def read_identity(server: Server) -> StoredIdentity:
@@ -91,7 +100,7 @@ def test_stale_node_is_detected_and_replaced_without_data_loss(tmp_path: Path) -
             assert server.stop() == 0
 
 
-def test_detects_stale_copy_from_single_node_cluster(tmp_path: Path) -> None:
+def test_detects_stale_copy_from_single_node_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The copy lists no peers, so the node would lead alone. It must still be marked for repair and ask for --join."""
     first = Server(tmp_path / "n1", ["--node", "n1"])
     join = ["--join", f"{LOOPBACK}:{first.ports['peer']}"]
@@ -111,13 +120,14 @@ def test_detects_stale_copy_from_single_node_cluster(tmp_path: Path) -> None:
         shutil.rmtree(first.folder / "data")
         (first.folder / "copy").rename(first.folder / "data")
         # Prevent the node from recording the peers that contact it. Otherwise the result would depend on timing.
-        (first.folder / "data" / "identity.tmp").mkdir()
-        process = first.launch()
+        (tmp_path / "sitecustomize.py").write_text(FREEZE_IDENTITY)
+        with monkeypatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(tmp_path))
+            process = first.launch()
         assert process.wait() == 1
         assert "was rolled back to an older copy" in process.stderr
         assert "was rolled back to an older copy" in (first.folder / "data" / "needs-repair").read_text()
         assert read_identity(first).peers == ()
-        (first.folder / "data" / "identity.tmp").rmdir()
         process = first.launch()
         assert process.wait() == 1
         assert "Next step: start this node with --join" in process.stderr

@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import os
-import secrets
 import shutil
 import stat
 import sys
@@ -64,8 +63,7 @@ def open_output(name: str, *, overwrite: bool = True) -> Iterator[BinaryIO]:
 def _open_replacement(path: Path) -> Iterator[BinaryIO]:
     """Yield a temporary file that replaces ``path`` on success, atomically if its directory is writable."""
     if os.access(path.parent, os.W_OK) or not path.exists():
-        # The user may have a file with any predictable name.
-        with open_atomic(path, suffix=f".{secrets.token_hex(4)}.part") as file:
+        with open_atomic(path) as file:
             yield file
         return
     with path.open("ab") as target, tempfile.TemporaryFile() as temporary:

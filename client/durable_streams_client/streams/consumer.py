@@ -16,7 +16,7 @@ from durable_streams_client.streams.fetcher import PageFetcher
 from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds
-from durable_streams_common.fsync import open_atomic
+from durable_streams_common.fsync import delete_temporary_files, open_atomic
 from durable_streams_common.home import expand_home
 from durable_streams_common.text_files import read_text
 
@@ -63,7 +63,7 @@ def _lock_file(path: Path) -> Iterator[None]:
         if sys.platform == "win32":
             yield
             return
-        with path.with_name(path.name + ".lock").open("w") as lock:
+        with path.with_name(path.name + ".lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
 
@@ -85,6 +85,7 @@ class FileOffsetStore:
             ValueError: ``path`` starts with ``~/``, and the file exists in a directory that is named ``~``.
         """
         self._path = Path(expand_home(path))
+        self._has_cleaned_up = False
 
     async def load(self, name: str) -> Offset | None:
         """Load a consumer's committed offset.
@@ -141,6 +142,9 @@ class FileOffsetStore:
         # Lock in the worker thread, which keeps running if the awaiting task is cancelled.
         with _lock_file(path):
             offsets = {**self._read(), name: offset}
+            if not self._has_cleaned_up:
+                delete_temporary_files(path)
+                self._has_cleaned_up = True
             with open_atomic(path) as file:
                 file.write(json.dumps(offsets, indent=1).encode())
 

@@ -70,7 +70,7 @@ from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.objects import ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.recovery import RestorePoint
-from durable_streams_common.fsync import open_atomic
+from durable_streams_common.fsync import delete_temporary_files, open_atomic
 from durable_streams_proto.slots import SlotMap
 
 _DONE_FILE = "done"
@@ -486,7 +486,8 @@ def _download(repository: Repository, file: StoredFile, path: Path, on_progress:
         on_progress(file.size)
         return
     path.parent.mkdir(parents=True, exist_ok=True)
-    with open_atomic(path, suffix=".part") as target:
+    delete_temporary_files(path)
+    with open_atomic(path) as target:
         try:
             with repository.open(f"{FILES}/{file.sha256}") as content:
                 shutil.copyfileobj(content, target, CHUNK_BYTES)

@@ -22,7 +22,7 @@ from durable_streams_cluster.net.pki import (
     split_bundle,
     subject_alt_names,
 )
-from durable_streams_common.fsync import open_atomic
+from durable_streams_common.fsync import delete_temporary_files, open_atomic
 from durable_streams_common.parsing import parse_host
 from durable_streams_common.text_files import read_pem
 
@@ -259,9 +259,10 @@ def _write_atomically(path: Path, content: bytes, *, secret: bool = False, keeps
         secret: Whether to hide the file from other users.
         keeps_access: Whether a replaced file keeps its owner, its group and the group's read permission.
     """
+    delete_temporary_files(path)
     mode = 0o600 if secret else 0o644
     # The permissions depend on neither the umask nor, except for the group's, the replaced file.
-    with open_atomic(path, mode=0o600, keeps_access=False, suffix=".new") as file:
+    with open_atomic(path, mode=0o600, keeps_access=False) as file:
         if keeps_access and path.exists():
             _copy_access(path, file.fileno(), mode)
         else:

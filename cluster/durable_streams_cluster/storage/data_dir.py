@@ -32,7 +32,7 @@ from typing import Final, Self
 from durable_streams_cluster.common.errors import SPLIT_ADVICE, ConfigError, CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import io_errors
-from durable_streams_common.fsync import fsync_directory, open_atomic
+from durable_streams_common.fsync import delete_temporary_files, fsync_directory, open_atomic
 
 SUPPORTED_FORMATS: Final = range(1, FEATURE_LEVEL + 1)
 """The data formats that this build can read. A directory's format is the highest feature level applied in it."""
@@ -124,7 +124,8 @@ def check_usable(directory: Path) -> None:
     """Verify that a directory is new or has a format that this build can read. This changes nothing.
 
     Raises:
-        StorageError: A newer version wrote the directory, or a restore was interrupted.
+        StorageError: A newer version wrote the directory, a restore was interrupted, or a new directory has an entry
+            that the node would delete.
         CorruptData: The ``format`` file is corrupt, or is missing although the directory holds data.
     """
     if (directory / RESTORE_DIR).exists():
@@ -142,6 +143,7 @@ def check_usable(directory: Path) -> None:
                 "or the directory is an incomplete copy. Next step: restore the file from the same source as the "
                 "rest of the directory."
             ) from None
+        _check_scratch_names_unused(directory)
         return
     except OSError as error:
         raise StorageError(_describe_error(directory, error)) from error
@@ -160,6 +162,18 @@ def check_usable(directory: Path) -> None:
             "newer one. If no other version has used this directory, the file is corrupt: restore the directory "
             "from a backup or, in a cluster, start the node on a new --data-dir, so that it rejoins."
         )
+
+
+def _check_scratch_names_unused(directory: Path) -> None:
+    """Raise StorageError if a directory without a store has a user's entry with the name of a scratch directory."""
+    if any(directory.glob("quarantine-*")):  # The entries belong to the store that was moved aside.
+        return
+    for name in (CHECKPOINT_DIR, INSPECT_DIR):
+        if (directory / name).exists():
+            raise StorageError(
+                f"cannot create a store in {directory}: it contains '{name}', which a node uses for temporary files "
+                "and would delete. Next step: choose an empty --data-dir"
+            )
 
 
 def shard_data_dir(root: Path, shard: int, shards: int) -> Path:
@@ -310,6 +324,7 @@ def write_file_atomic(path: Path, content: bytes) -> None:
     Raises:
         OSError: The file cannot be written, synced or renamed.
     """
+    delete_temporary_files(path)
     with annotate_errors(path), open_atomic(path) as file:
         file.write(content)
 

@@ -7,6 +7,7 @@ import random
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -276,13 +277,14 @@ def test_recovery_is_atomic(data: Path, tmp_path: Path, monkeypatch: pytest.Monk
     assert recover(reports[0], fake_randrange()).identity == identity
 
 
-def test_recovery_succeeds_if_identity_file_is_unwritable(data: Path) -> None:
-    (data / "identity.tmp").mkdir()
+def test_recovery_succeeds_if_identity_file_is_unwritable(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    monkeypatch.setattr("durable_streams_cluster.storage.identity.write_file_atomic", write)
     result = recover(inspect_data_dir(data), fake_randrange())
     assert f"cannot write {data / 'identity'}" in result.identity_file_error
     assert IdentityFile(data).read() == OLD_IDENTITY
     assert inspect_data_dir(data).cluster == result.identity.cluster
-    (data / "identity.tmp").rmdir()
+    monkeypatch.undo()
     assert load_identity(data) == result.identity == IdentityFile(data).read()
 
 

@@ -196,6 +196,21 @@ def test_resumes_after_interruption_at_any_point(
         assert inspect_data_dir(data).corruption == ""
 
 
+def test_deletes_partial_download_of_killed_restore(backups: FileRepository, tmp_path: Path) -> None:
+    backup = operations.list_backups(backups).backups[-1]
+    data = tmp_path / "data"
+    interrupting = InterruptingRepository(backups._path)
+    interrupting.remaining = 1
+    with pytest.raises(KeyboardInterrupt):
+        restore_backup(interrupting, data, backup)
+    partial = data / "restoring" / "db" / "CURRENT.0123456789abcdef.part"
+    partial.parent.mkdir(exist_ok=True)
+    partial.touch()
+    partial.with_name("CURRENT").unlink(missing_ok=True)
+    restore_backup(backups, data, backup)
+    assert not [*data.rglob("*.part")]
+
+
 def test_resumes_only_with_same_backup_and_node_name(
     backups: FileRepository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

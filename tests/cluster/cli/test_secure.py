@@ -137,12 +137,21 @@ def test_renewed_files_stay_readable_despite_umask(folder: Path, before: int, af
     assert stat.S_IMODE((folder / "node.crt").stat().st_mode) == 0o644
 
 
-@pytest.mark.parametrize("name", ["node.key", "node.key.new", "node.crt.new"])
-def test_renewal_does_not_write_through_symlink(folder: Path, tmp_path: Path, name: str) -> None:
+def test_renewal_deletes_leftover_key_but_no_file_of_the_user(folder: Path) -> None:
+    staged = [folder / name for name in ("node.key.new", "node.crt.new", "node.key.tmp")]
+    leftover = folder / "node.key.0123456789abcdef.part"
+    for file in (*staged, leftover):
+        file.write_text("mine")
+    assert main.main(["secure", str(folder), "--renew"]) == 0
+    assert [file.read_text() for file in staged] == ["mine"] * len(staged)
+    assert not leftover.exists()
+
+
+def test_renewal_does_not_write_through_symlink(folder: Path, tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("unchanged")
-    (folder / name).unlink(missing_ok=True)
-    (folder / name).symlink_to(victim)
+    (folder / "node.key").unlink()
+    (folder / "node.key").symlink_to(victim)
     assert main.main(["secure", str(folder), "--renew"]) == 0
     assert victim.read_text() == "unchanged"
 

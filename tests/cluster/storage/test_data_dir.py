@@ -155,10 +155,22 @@ def test_rejects_data_without_format_file(tmp_path: Path, existing: str) -> None
         DataDir.open(tmp_path)
 
 
-def test_ignores_leftover_temp_format_file(tmp_path: Path) -> None:
-    (tmp_path / "format.tmp").write_text("{")
+def test_deletes_leftover_temp_format_file(tmp_path: Path) -> None:
+    (tmp_path / "format.0123456789abcdef.part").write_text("{")
     DataDir.open(tmp_path).close()
     assert json.loads((tmp_path / "format").read_text())["format"] == 1
+    assert not [*tmp_path.glob("*.part")]
+
+
+@pytest.mark.parametrize("name", ["checkpoint", "inspect"])
+def test_deletes_scratch_directory_only_if_a_store_has_left_it(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).mkdir()
+    with pytest.raises(StorageError, match=f"it contains '{name}'"):
+        DataDir.open(tmp_path)
+    assert (tmp_path / name).exists()
+    (tmp_path / "quarantine-1").mkdir()
+    DataDir.open(tmp_path).close()
+    assert not (tmp_path / name).exists()
 
 
 # --- Order of fsync calls
@@ -210,7 +222,9 @@ def test_parent_of_existing_directory_may_be_unreadable(tmp_path: Path, monkeypa
 def test_atomic_write_syncs_before_rename(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     recorder = SyscallRecorder(monkeypatch)
     write_file_atomic(tmp_path / "x", b"content")
-    assert recorder.events == [("fsync", tmp_path / "x.tmp"), ("replace", tmp_path / "x"), ("fsync", tmp_path)]
+    temporary = recorder.events[0][1]
+    assert temporary.match("x.*.part")
+    assert recorder.events == [("fsync", temporary), ("replace", tmp_path / "x"), ("fsync", tmp_path)]
     assert (tmp_path / "x").read_bytes() == b"content"
 
 
@@ -220,11 +234,10 @@ def test_disk_full_error_names_file(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         write_file_atomic(tmp_path / "x", b"content")
 
 
-@pytest.mark.parametrize("name", ["x", "x.tmp"])
-def test_atomic_write_does_not_follow_symlink(tmp_path: Path, name: str) -> None:
+def test_atomic_write_does_not_follow_symlink(tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.write_text("unchanged")
-    (tmp_path / name).symlink_to(other)
+    (tmp_path / "x").symlink_to(other)
     write_file_atomic(tmp_path / "x", b"content")
     assert other.read_text() == "unchanged"
     assert (tmp_path / "x").read_bytes() == b"content"

@@ -138,7 +138,7 @@ def test_reports_read_and_write_errors(tmp_path: Path) -> None:
 def test_interrupted_write_keeps_previous_content(tmp_path: Path) -> None:
     file = IdentityFile(tmp_path)
     file.write(StoredIdentity(N1, 7))
-    (tmp_path / "identity.tmp").write_text('{"node":"n1","ins')
+    (tmp_path / "identity.0123456789abcdef.part").write_text('{"node":"n1","ins')
     assert file.read() == StoredIdentity(N1, 7)
     file.write(StoredIdentity(N1, 7, "c-1", INITIAL_MEMBERS))
     assert file.read() == StoredIdentity(N1, 7, "c-1", INITIAL_MEMBERS)

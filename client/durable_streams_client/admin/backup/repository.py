@@ -1,7 +1,6 @@
 """Backup repositories: a local directory or an S3-compatible bucket. Each write is atomic."""
 
 import re
-import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
@@ -206,14 +205,13 @@ class FileRepository:
     def put(self, name: str, content: IO[bytes]) -> None:
         """Write a temporary file, fsync it and rename it into place."""
         path = self._path / name
-        suffix = f".{secrets.token_hex(4)}.part"
         with _translate_os_errors(path):
             if not self._path.exists():
                 self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-                with open_atomic(self._path / ".gitignore", suffix=suffix) as file:
+                with open_atomic(self._path / ".gitignore") as file:
                     file.write(b"# Backups hold stream data and keys. Never commit them.\n*\n")
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with open_atomic(path, mode=0o600, keeps_access=False, suffix=suffix) as file:
+            with open_atomic(path, mode=0o600, keeps_access=False) as file:
                 # Fsync each chunk. On a disk shared with a node, one large fsync would stall the node's appends.
                 while chunk := content.read(CHUNK_BYTES):
                     file.write(chunk)
