@@ -42,6 +42,7 @@ HOST = "127.0.0.1"
 CLI = "durable_streams_client.cli"
 SAMPLE_UPDATE = "UPDATE tasks SET title = 'Hello from psql' WHERE id = '1'"
 CHAT_VARIABLES = ("DURABLE_STREAMS_TARGET", "DURABLE_STREAMS_URL", "DURABLE_STREAMS_AUTH_FILE")
+NEXTJS_VARIABLES = {"NEXT_TELEMETRY_DISABLED": "1"}
 NODE_PORT_STRIDE = 10
 GATEWAY_PORT_OFFSET = 5
 """The gateway listens after the ports of the first node, which has five with shards."""
@@ -68,7 +69,7 @@ def build(example: Path) -> None:
     # Some packages warn that they need Node.js 22, but the examples also work with version 20.
     install = ["install", "--no-package-lock", "--no-audit", "--no-fund", "--loglevel=error"]
     for arguments in (install, ["run", "--silent", "build"]):
-        subprocess.run([npm, *arguments], cwd=example, check=True)  # noqa: S603
+        subprocess.run([npm, *arguments], cwd=example, env=os.environ | NEXTJS_VARIABLES, check=True)  # noqa: S603
 
 
 @contextlib.contextmanager
@@ -214,7 +215,7 @@ def start_nextjs(stack: contextlib.ExitStack, port: int) -> "subprocess.Popen[st
     key = tomllib.loads(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]).read_text("utf-8-sig"))["signing"]["keys"][0]
     # A derived secret keeps the users logged in across restarts.
     session_secret = hmac.new(key.encode(), b"sessions", "sha256").hexdigest()
-    env = {"SESSION_SECRET": session_secret, **os.environ, "DURABLE_STREAMS_SIGNING_KEY": key}
+    env = {"SESSION_SECRET": session_secret, **os.environ, **NEXTJS_VARIABLES, "DURABLE_STREAMS_SIGNING_KEY": key}
     command = ["node", "node_modules/.bin/next", "start", f"--hostname={HOST}", f"--port={port}"]
     server = stack.enter_context(run_program(*command, cwd=HERE / NEXTJS, env=env, stdout=subprocess.DEVNULL))
     stack.callback(server.kill)  # After SIGTERM, it would finish its answers, which can take minutes.

@@ -82,5 +82,16 @@ def test_presence_agents_pick_different_tasks_after_election_delay() -> None:
     assert sorted(row.task for row in rows.values()) == ["1", "2", "3", "4"]
 
 
+def test_launcher_builds_without_nextjs_telemetry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    npm = tmp_path / "npm"
+    npm.write_text('#!/bin/sh\necho "$1 $NEXT_TELEMETRY_DISABLED" >> calls\n')
+    npm.chmod(0o755)
+    (tmp_path / "package.json").touch()
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("NEXT_TELEMETRY_DISABLED", raising=False)
+    runpy.run_path(str(ROOT / "examples" / "__main__.py"))["build"](tmp_path)
+    assert (tmp_path / "calls").read_text() == "install 1\nrun 1\n"
+
+
 def test_every_example_is_covered() -> None:
     assert {path.stem for path in (ROOT / "examples").glob("[a-z]*.py")} == {*EXPECTED_OUTPUT, "embedded"}
