@@ -1,5 +1,6 @@
 """The AI SDK: the jobs and the worker of ``recover``. ``tests/interop/long_runs`` kills their processes."""
 
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -331,6 +332,27 @@ def test_missing_permission_fails_start_and_names_prefix(open_page: OpenPage, pr
         recover(page)
     assert page.complete("c", [page.question("Pay")], script=page.answer("Done"))["status"] == "finished"
     assert page.errors() == []
+
+
+def test_reports_suspended_subscription_and_continues_once_it_is_resumed(node: Server, page: Page) -> None:
+    prefix = page.cluster["prefix"]
+    owner = new_id()
+
+    def subscribe(client: sync.Client) -> None:
+        client.subscription(f"answers-{prefix}").create(f"answer-jobs/{prefix}/*", lease_s=10)
+
+    with sync.Client(node.url, token=tokens.mint(KEY, all="*", subject=owner)) as client:
+        subscribe(client)
+    with sync.Client(node.url, token=tokens.mint(KEY, all="*", allow=["admin"])) as admin:
+        admin.revoke_tokens(owner)
+        wait_until(lambda: admin.subscription(f"answers-{prefix}").read().status == "suspended", "it is still active")
+        recover(page)
+        assert re.search("cannot resume it|recovery worker failed", page.wait_for_errors()[0])
+        page.set_script(page.answer("Done"))
+        page.call("ask", "c", "Pay", user="ann")
+        subscribe(admin)
+        wait_for_end_of_jobs(admin, page)
+    assert read_status(page) == "finished"
 
 
 def test_outage_fails_neither_start_nor_close(open_page: OpenPage) -> None:

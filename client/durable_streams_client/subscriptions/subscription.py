@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from uuid import uuid4
 
-from durable_streams_client.errors import PermissionDeniedError, SubscriptionNotFoundError
+from durable_streams_client.errors import PermissionDeniedError, SubscriptionNotFoundError, SubscriptionSuspendedError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions import dead_letters
 from durable_streams_client.subscriptions.attempts import RetryPolicy
@@ -63,6 +63,7 @@ class Subscription:
 
         Raises:
             SubscriptionExistsError: A subscription with this name has a different configuration.
+            SubscriptionSuspendedError: The subscription is suspended, and the caller may not resume it.
             BadRequestError: An argument is invalid, or the server's ``webhooks.allow`` does not permit the URL.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
@@ -79,7 +80,13 @@ class Subscription:
             lease_ttl_ms=round(lease_s * 1000),
             description=description,
         )
-        return await self._session.transport.subscriptions.create(self.id, spec, self._session.timeout(timeout_s))
+        info = await self._session.transport.subscriptions.create(self.id, spec, self._session.timeout(timeout_s))
+        if info.status == "suspended":
+            raise SubscriptionSuspendedError(
+                f"subscription {self.id!r} is suspended, and this credential cannot resume it; repeat the create with "
+                "a token that has the subject of its creator, or the admin scope"
+            )
+        return info
 
     async def read(self, *, timeout_s: float | None = None) -> SubscriptionInfo:
         """Fetch the subscription (PROTOCOL 6.3).

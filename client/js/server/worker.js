@@ -23,7 +23,8 @@ const RETRYABLE_CODES = ["CONFLICT", "quota_exceeded"];
  * @param {import("./cluster.js").Cluster} cluster
  * @param {string} id
  * @param {SubscriptionOptions} options
- * @throws {ClusterError} An option is invalid, a scope is missing, or the subscription exists with other options.
+ * @throws {ClusterError} An option is invalid, a scope is missing, the subscription exists with other options, or it is
+ *   suspended and the caller may not resume it.
  */
 export async function createSubscription(cluster, id, options) {
   const { pattern, streams, webhook, wakeStream = `wakes/${id}`, leaseMs } = options;
@@ -39,7 +40,14 @@ export async function createSubscription(cluster, id, options) {
       if (!(error instanceof ClusterError && error.status === 403)) throw error;
     }
   }
-  await cluster.request("PUT", url, { body: JSON.stringify({ ...delivery, pattern, streams, lease_ttl_ms: leaseMs }) });
+  const body = JSON.stringify({ ...delivery, pattern, streams, lease_ttl_ms: leaseMs });
+  const response = await cluster.request("PUT", url, { body });
+  const info = await response.json();
+  if (info.status === "suspended") {
+    const problem = `subscription "${id}" is suspended, and this credential cannot resume it`;
+    const fix = "repeat the create with a token that has the subject of its creator, or the admin scope";
+    throw new ClusterError(`${problem}; ${fix}`, { status: 409, code: "SUBSCRIPTION_SUSPENDED" });
+  }
 }
 
 /**

@@ -37,6 +37,23 @@ async function work(id, handler = () => {}, options = {}) {
   return seen;
 }
 
+test("a create fails with the remedy unless it resumes a suspended subscription", async () => {
+  const connect = async (subject) => {
+    return new server.Cluster({ url, token: await server.mint(signingKey, { all: "*", subject }) });
+  };
+  const create = async (subject) => server.createSubscription(await connect(subject), "held", { pattern: "held/*" });
+  const readStatus = async () => (await (await cluster.request("GET", "__ds/subscriptions/held")).json()).status;
+  await create("owner");
+  await cluster.logout("owner");
+  await eventually(async () => assert.equal(await readStatus(), "suspended"));
+  await assert.rejects(create("other"), {
+    code: "SUBSCRIPTION_SUSPENDED",
+    message: /"held" is suspended.*subject.*admin/,
+  });
+  await create("owner");
+  assert.equal(await readStatus(), "active");
+});
+
 test("a stop releases the lease and does not count as a failure", async () => {
   await subscribe("stops");
   await append("stops/a", "one", "two", "stop");

@@ -23,7 +23,12 @@ from durable_streams_client.ai.chats.answer_writer import HEARTBEAT_INTERVAL_S, 
 from durable_streams_client.ai.chats.chunks import JSON_TYPE
 from durable_streams_client.ai.chats.hooks import Generate
 from durable_streams_client.client import Client
-from durable_streams_client.errors import DurableStreamError, PermissionDeniedError, StreamNotFoundError
+from durable_streams_client.errors import (
+    DurableStreamError,
+    PermissionDeniedError,
+    StreamNotFoundError,
+    SubscriptionSuspendedError,
+)
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
@@ -155,9 +160,10 @@ class AnswerRecovery:
         self._worker: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Create the subscription, and start the worker. An outage of the cluster is left to the worker's retries."""
+        """Create the subscription, and start the worker. The worker logs and retries an outage or a suspension."""
         try:
-            await self._subscribe()
+            with suppress(SubscriptionSuspendedError):
+                await self._subscribe()
             await self._check_permissions()
         except PermissionDeniedError as error:
             raise PermissionDeniedError(

@@ -101,12 +101,12 @@ export class AnswerRecovery {
   }
 
   /**
-   * Create the subscription, and start a worker that runs until the handler closes. An outage of the cluster is left to
-   * the worker's retries.
+   * Create the subscription, and start a worker that runs until the handler closes. The worker reports and retries an
+   * outage or a suspension.
    */
   async start() {
     try {
-      await this.#subscribe();
+      await this.#subscribe().catch(ignoreSuspension);
       await this.#checkPermissions();
     } catch (error) {
       if (!(error instanceof ClusterError)) throw error;
@@ -280,4 +280,9 @@ export class AnswerRecovery {
       console.error(message, cause, error);
     }
   }
+}
+
+/** @param {unknown} error */
+function ignoreSuspension(error) {
+  if (!(error instanceof ClusterError && error.code === "SUBSCRIPTION_SUSPENDED")) throw error;
 }

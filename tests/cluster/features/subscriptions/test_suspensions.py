@@ -1,17 +1,19 @@
 """Tests that a suspension is reported, and that the owner's claim ends it."""
 
 import asyncio
+import re
 from pathlib import Path
 
 import pytest
 
-from durable_streams_client import Client, errors
+from durable_streams_client import Client, errors, tokens
 from durable_streams_cluster.features.subscriptions.suspensions import MAX_SCAN_INTERVAL_S, MIN_SCAN_INTERVAL_S
 from durable_streams_cluster.server.embedded import EmbeddedNode
 from tests.cluster.auth.factories import EC, POLICY, RSA, SIGNING_KEY, external_token, jwks, mint_token
 from tests.cluster.features.subscriptions.harness import pull_spec, webhook_spec
 from tests.cluster.features.subscriptions.test_authorization import SUBSCRIBER, SecureNode, secure_node
 from tests.support.metrics import scrape
+from tests.support.server_process import ROOT
 
 NEW_KEY = SIGNING_KEY[::-1]
 FAR_FUTURE_S = 4_000_000_000
@@ -105,3 +107,27 @@ async def test_worker_continues_after_the_issuer_rotates_its_key(tmp_path: Path,
         async with subscription.worker() as worker:
             assert (await anext(worker)).path == "orders/1"
         assert (await subscription.read()).status == "active"
+
+
+@pytest.mark.loop("asyncio", timeout_s=60)
+@pytest.mark.parametrize("transport", ["http", "grpc"])
+async def test_create_resumes_with_token_of_guide_and_fails_with_another_subject(tmp_path, transport):
+    auth_file = tmp_path / "auth.toml"
+    auth_file.write_text(f'[signing]\nkeys = ["{SIGNING_KEY}"]\n')
+    node = EmbeddedNode(tmp_path / "data", grpc="127.0.0.1:0", auth_file=str(auth_file), disk_reserve="16MiB")
+    (mint_call,) = re.findall(r"`(tokens\.mint\([^`]*)`", (ROOT / "docs/guides/subscriptions.md").read_text())
+
+    def mint_as_in_guide(key):
+        return eval(mint_call, {"tokens": tokens, "key": key, "paths": ["chats/", "wakes/"]})
+
+    async def create(token):
+        async with node.client(token=token) if transport == "http" else Client(str(node.target), token=token) as client:
+            return await client.subscription("agents").create("chats/*")
+
+    async with node:
+        await create(mint_as_in_guide(SIGNING_KEY))
+    auth_file.write_text(f'[signing]\nkeys = ["{NEW_KEY}"]\n')
+    async with node:
+        with pytest.raises(errors.SubscriptionSuspendedError, match=r"'agents' is suspended.*subject.*admin"):
+            await create(tokens.mint(NEW_KEY, all="*", subject="other"))
+        assert (await create(mint_as_in_guide(NEW_KEY))).status == "active"
