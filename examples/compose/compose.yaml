@@ -26,7 +26,7 @@ x-settings: &settings
   DURABLE_STREAMS_OPS: 0.0.0.0:4440
   # Any client on the Compose network can read and write. Only the gateway is published, and only on localhost.
   DURABLE_STREAMS_ALLOW_UNAUTHENTICATED: "true"
-  # Accept only IP addresses and local names in Host, so that a website cannot reach a container by DNS rebinding.
+  # Accept only IP addresses and local names in Host, from all clients. Browsers are checked even without this.
   DURABLE_STREAMS_CHECK_HOST: "true"
 
 services:

@@ -15,7 +15,7 @@ from tests.e2e.chromium import Reports, serve_pages
 from tests.e2e.devtools import Browser, Tab, running_browser
 from tests.e2e.three_nodes import NODE_NAMES, three_node_cluster
 from tests.support.gateway_process import GatewayServer
-from tests.support.server_process import LOOPBACK, Server, running, running_server, wait_until
+from tests.support.server_process import LOOPBACK, Server, expose, running, running_server, wait_until
 
 pytestmark = pytest.mark.nightly(part="browser")
 
@@ -152,8 +152,25 @@ async def test_other_websites_can_use_streams_only_with_the_wildcard(origins: st
             assert await tab.evaluate(f"{STREAM_REQUESTS}({server.url!r})") == named | dict.fromkeys(bulk, 200)
 
 
+async def test_page_on_unknown_name_cannot_read_from_a_container_with_any_headers(tmp_path: Path) -> None:
+    read = "((headers) => fetch('/v1/stream/', {headers}).then((response) => response.status))"
+    disguises = [
+        {},
+        {"accept-language": ""},
+        {"accept-language": "*", "user-agent": "Deno/2.9.6", "accept-encoding": "gzip,br", "sec-fetch-mode": "cors"},
+        {"range": "bytes=0-"},
+    ]
+    with running(expose(Server(tmp_path, ["--in-memory"]))) as server:
+        async with running_browser(tmp_path, RESOLVER_RULES) as browser:
+            for host, status in (("evil.test", 403), ("node.internal", 200), (LOOPBACK, 200)):
+                tab = await open_page(browser, f"{server.url.replace(LOOPBACK, host)}/openapi.json")
+                for headers in disguises:
+                    assert await tab.evaluate(f"{read}({headers!r})") == status, (host, headers)
+
+
 async def test_only_local_pages_can_embed_a_stream_but_any_page_can_link_to_it(tmp_path: Path) -> None:
     image = '<svg xmlns="http://www.w3.org/2000/svg" width="1" height="1"/>'
+    no_referrer = '<meta name="referrer" content="no-referrer">'
     load_image = "((src) => Object.assign(new Image(), {src}).decode().then(() => true, () => false))"
     with running_server() as server, serve_pages(Reports()) as local_origin:
         async with httpx.AsyncClient(base_url=server.stream("")) as client:
@@ -166,6 +183,10 @@ async def test_only_local_pages_can_embed_a_stream_but_any_page_can_link_to_it(t
                 for target in (LOOPBACK, "node.internal"):
                     url = server.stream("image").replace(LOOPBACK, target)
                     assert await tab.evaluate(f"{load_image}({url!r})") == is_loaded, (host, target)
+            for host, is_loaded in ((LOOPBACK, True), ("evil.test", False)):
+                tab = await open_page(browser, f"{local_origin.replace(LOOPBACK, host)}/blank.html")
+                await tab.evaluate(f"document.head.innerHTML = {no_referrer!r}")
+                assert await tab.evaluate(f"{load_image}({server.stream('image') + '?offset=-1'!r})") == is_loaded, host
             await tab.evaluate(f"location.href = {server.stream('text')!r}")
             # A stream's document is sandboxed, so it cannot run the timers of ``wait_until``.
             async with asyncio.timeout(TIMEOUT_S):

@@ -9,8 +9,8 @@ from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api.app import HttpApp
-from durable_streams_cluster.http_api.cors import ForeignPageGuard
 from durable_streams_cluster.http_api.extensions import HttpExtension
+from durable_streams_cluster.http_api.foreign_pages import ForeignPageGuard
 from durable_streams_cluster.http_server.exchange import App
 from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.resources.backpressure import ResponseBudget

@@ -348,3 +348,10 @@ def running_server(*arguments: str, folder: Path | None = None, **settings: str)
     with contextlib.ExitStack() as stack:
         directory = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="durable-streams-")))
         yield stack.enter_context(running(Server(directory, arguments, **settings)))
+
+
+def expose(server: Server) -> Server:
+    """Configure a server to serve HTTP on all interfaces without authentication, as in a container."""
+    addresses = [f"--{name}=0.0.0.0:{server.ports[name]}" for name in ("http", "ops")]
+    server.arguments = [*server.arguments, *addresses, "--allow-unauthenticated"]
+    return server

@@ -75,8 +75,8 @@ class ServerConfig(ABC):
         "check-host",
         SWITCH,
         "false",
-        "reject unknown host names on non-loopback listeners too, to prevent DNS rebinding; ignored with TLS or an "
-        "auth file",
+        "on non-loopback listeners, reject unknown host names from all clients, not only from browsers; ignored with "
+        "TLS or an auth file",
     )
     cache_all_pages: bool = LISTEN.setting(
         "cache-all-pages",
@@ -137,18 +137,23 @@ class ServerConfig(ABC):
         """Whether ``cors-origins`` is ``*``, which opens the streams to every website even without authentication."""
         return split_list(self.values.text("cors-origins")) == ["*"]
 
-    def allowed_hosts(self, listener: Address) -> frozenset[bytes] | None:
-        """Return the public DNS names that an HTTP listener accepts in ``Host``, or None if it accepts all.
+    @property
+    def allowed_hosts(self) -> frozenset[bytes] | None:
+        """The public DNS names that the HTTP listeners accept in ``Host``, or None if they accept all.
 
-        The check prevents DNS rebinding, which fails anyway against TLS or an auth file. A listener that other
-        machines can reach needs ``check-host``, because they may know this server by any name. For example, the
-        Kubernetes name ``streams.dev`` is also a name in the public DNS.
+        The check prevents DNS rebinding, which fails anyway against TLS or an auth file.
         """
         if self.auth_file is not None or self.tls is not None:
             return None
-        if not (listener.is_loopback or self.always_checks_host):
-            return None
         return frozenset(name.lower().encode() for name in self._configured_host_names())
+
+    def always_checks_host_on(self, listener: Address) -> bool:
+        """Return whether ``allowed_hosts`` applies to all clients of a listener, or only to browsers over plain HTTP.
+
+        Backends on other machines may know this server by any name. For example, the Kubernetes name ``streams.dev``
+        is also a name in the public DNS.
+        """
+        return listener.is_loopback or self.always_checks_host
 
     def _configured_host_names(self) -> list[str]:
         # A development server that proxies requests for its pages passes its own name on.

@@ -7,7 +7,8 @@ Modules:
     live, push: Long-poll and SSE reads, and direct delivery to the readers at a stream's tail.
     multiplex: Many streams and prefixes in one SSE response.
     event_source: Event IDs and automatic reconnection for a browser's ``EventSource`` (pure).
-    cors: The checks of ``Origin`` and ``Host``, and the response headers for listed origins (pure).
+    cors: The check of ``Origin`` and the response headers for listed origins (pure).
+    foreign_pages, hosts: Protection from other websites and from DNS rebinding, without authentication (pure).
     auth: Authentication of requests.
     paths, headers, requests: Decoding of requests into commands and reads (pure).
     conditions: Rejection of the conditions and filters that a route does not evaluate (pure).

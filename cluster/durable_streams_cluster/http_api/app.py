@@ -32,7 +32,7 @@ from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
-from durable_streams_cluster.http_api import caching, cors, event_source, js_module, pages, paths, requests, responses
+from durable_streams_cluster.http_api import caching, event_source, js_module, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import prefixes as prefix_routes
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
@@ -49,6 +49,7 @@ from durable_streams_cluster.http_api.extensions import (
     Route,
 )
 from durable_streams_cluster.http_api.fast_path import INLINE_DECODE_BYTES, FastPath
+from durable_streams_cluster.http_api.foreign_pages import ForeignPageGuard, restrict_embedding
 from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.live import LiveReads
 from durable_streams_cluster.http_api.metering import RequestMeter, mark_live_read
@@ -110,7 +111,7 @@ class HttpApp:
         rng: Random,
         metrics: Metrics,
         public_url: str | None,
-        page_guard: cors.ForeignPageGuard,
+        page_guard: ForeignPageGuard,
         cache_all_pages: bool,
         extensions: Sequence[HttpExtension],
         deployment: Callable[[], str],
@@ -708,7 +709,7 @@ def _is_multiplexed(raw_path: bytes, method: str, query: bytes) -> bool:
 
 async def _send_with_embedding_restricted(send: Send, message: Message) -> None:
     if message["type"] == "http.response.start":
-        message = {**message, "headers": cors.restrict_embedding(message["headers"])}
+        message = {**message, "headers": restrict_embedding(message["headers"])}
     await send(message)
 
 
@@ -750,7 +751,7 @@ async def reject_origin(scope: Scope, _receive: Receive, send: Send) -> None:
 
 
 async def reject_host(scope: Scope, _receive: Receive, send: Send, *, separator: str = "-") -> None:
-    """Serve a request whose ``Host`` has failed ``cors.is_allowed_host`` (ASGI 3).
+    """Serve a request whose ``Host`` has failed ``hosts.is_allowed_host`` (ASGI 3).
 
     ``separator`` joins the words of a setting's name. The settings of an embedded node are keyword arguments.
     """

@@ -30,8 +30,8 @@ from durable_streams_cluster.http_api import requests, responses
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
 from durable_streams_cluster.http_api.conditions import APPEND_CONDITIONS, CONDITION_HEADERS, NO_CONDITIONS
-from durable_streams_cluster.http_api.cors import ForeignPageGuard
 from durable_streams_cluster.http_api.extensions import ResponseAborted
+from durable_streams_cluster.http_api.foreign_pages import ForeignPageGuard
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.http_api.write_retries import should_retry

@@ -22,6 +22,7 @@ from durable_streams_cluster.http_api import cors, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.app import handle_lifespan, reject_host, reject_origin, respond
 from durable_streams_cluster.http_api.extensions import ResponseAborted
+from durable_streams_cluster.http_api.hosts import is_allowed_host, is_direct_loopback_request, is_plain_http_browser
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.resources.backpressure import ResponseBudget
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -66,8 +67,9 @@ class MountedApp:
         Args:
             limits: Request and response limits.
             origins: The origins that CORS allows. None allows all.
-            hosts: The public DNS names that ``Host`` may have; see ``cors.is_allowed_host``. None allows all.
-            always_checks_host: Whether ``hosts`` applies to all requests, or only to direct ones over loopback.
+            hosts: The public DNS names that ``Host`` may have; see ``is_allowed_host``. None allows all.
+            always_checks_host: Whether ``hosts`` applies to all requests, or only to those of browsers over plain HTTP
+                and to direct ones over loopback.
         """
         self._limits = limits
         self._origins = origins
@@ -163,13 +165,22 @@ class MountedApp:
     def _select_rejection(self, scope: Scope) -> App | None:
         """Return the application that rejects the request because of its ``Host`` or ``Origin``, if there is one."""
         headers = dict(scope["headers"])
-        host = headers.get(b"host", b"")
-        is_unknown_host = self._hosts is not None and not cors.is_allowed_host(host, self._hosts)
-        if is_unknown_host and (self._always_checks_host or cors.is_direct_loopback_request(host, scope.get("server"))):
+        if self._rejects_host(scope, headers):
             return partial(reject_host, separator="_")
         if self._origins is not None and cors.is_forbidden_write(scope["method"], headers, self._origins):
             return reject_origin
         return None
+
+    def _rejects_host(self, scope: Scope, headers: h.Headers) -> bool:
+        host = headers.get(b"host", b"")
+        if self._hosts is None or is_allowed_host(host, self._hosts):
+            return False
+        # The scope's scheme is no evidence of HTTPS: a server may take it from X-Forwarded-Proto, which a page can set.
+        return (
+            self._always_checks_host
+            or is_plain_http_browser(headers)
+            or is_direct_loopback_request(host, scope.get("server"))
+        )
 
     async def _run(self, app: App, scope: Scope, receive: Receive, exchange: "_Exchange") -> None:
         # After either error the response is incomplete, so the host's server closes the connection.

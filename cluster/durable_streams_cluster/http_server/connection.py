@@ -27,8 +27,10 @@ from durable_streams_cluster.common.limits import KIB, MIB, Limits, Unauthentica
 from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.http_api.app import METHODS, reject_host, reject_origin
 from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, ON_AUTHENTICATED_KEY, certificate_names
-from durable_streams_cluster.http_api.cors import is_allowed_host, is_forbidden_write
+from durable_streams_cluster.http_api.cors import is_forbidden_write
 from durable_streams_cluster.http_api.fast_path import FastRequest
+from durable_streams_cluster.http_api.headers import Headers
+from durable_streams_cluster.http_api.hosts import is_allowed_host, is_plain_http_browser
 from durable_streams_cluster.http_api.responses import Header, problem
 from durable_streams_cluster.http_server.exchange import READ_METHODS, App, Exchange, ResponseState
 from durable_streams_cluster.http_server.request_head import is_valid_host, split_target, without_upgrade
@@ -102,12 +104,14 @@ class SharedState(ResponseState):
         hosts: frozenset[bytes] | None,
         metrics: Metrics,
         unauthenticated: UnauthenticatedLimits | None,
+        always_checks_host: bool = False,
     ) -> None:
         super().__init__(origins)
         self.origins = origins
         """The origins that CORS allows. None allows all."""
         self.hosts = hosts
         """The public DNS names that ``Host`` may have. None allows all."""
+        self._always_checks_host = always_checks_host
         self.metrics = metrics
         self.connections: set[Connection] = set()
         registry = metrics.limit_registry
@@ -147,8 +151,13 @@ class SharedState(ResponseState):
         return self.unsent_bytes + self._budget.unencoded_bytes >= self.limits.max_unsent_bytes // 2
 
     def allows_host(self, host: bytes) -> bool:
-        """Return whether the listener serves requests with this ``Host`` value."""
+        """Return whether the listener serves every client that sends this ``Host`` value."""
         return self.hosts is None or is_allowed_host(host, self.hosts)
+
+    def rejects_host(self, headers: Headers) -> bool:
+        """Return whether the listener rejects a request because of its ``Host``."""
+        is_checked = self._always_checks_host or is_plain_http_browser(headers)
+        return is_checked and not self.allows_host(headers.get(b"host", b""))
 
     def set_unsent_bytes(self, connection: "Connection", unsent: int) -> None:
         """Record the unsent bytes of a connection, here and in the response budget."""
@@ -244,7 +253,8 @@ class Connection(asyncio.Protocol):
         pending_exchange: An exchange that the application has not seen yet. It starts after the whole read is parsed,
             so that a body in the same read is available to the fast path. It may also wait for a small body; see
             ``MAX_AWAITED_BODY_BYTES``.
-        valid_host: The last ``Host`` value that was valid and allowed. Most connections send only one.
+        valid_host: The last ``Host`` value that was valid. Most connections send only one.
+        has_unknown_host: Whether a request had a ``Host`` that not every client may use. Each request is then checked.
         is_unauthenticated: Whether the connection still draws on the budget of unauthenticated connections.
         principal: The principal whose share the connection counts against, if any.
         backlog: Input that waits for a permit.
@@ -260,6 +270,7 @@ class Connection(asyncio.Protocol):
         "connection_scope",
         "fast_path",
         "flow",
+        "has_unknown_host",
         "has_upgrade_offer",
         "headers",
         "in_head",
@@ -306,6 +317,7 @@ class Connection(asyncio.Protocol):
         self.headers: dict[bytes, bytes] = {}
         self.repeated_headers: tuple[tuple[bytes, bytes], ...] = ()
         self.valid_host = b""
+        self.has_unknown_host = False
         self.since_ms = server_state.now_ms
         self.last_exchange = _NO_EXCHANGE
         self.active_exchange: Exchange | None = None
@@ -731,6 +743,8 @@ class Connection(asyncio.Protocol):
         origins = self.server_state.origins
         if origins is not None and b"origin" in exchange.headers:  # Saves a call for clients other than browsers.
             needs_asgi = needs_asgi or is_forbidden_write(exchange.method, exchange.headers, origins)
+        if self.has_unknown_host:
+            needs_asgi = needs_asgi or self.server_state.rejects_host(exchange.headers)
         if needs_asgi or self.fast_path is None or not self.fast_path(exchange):
             task = self.loop.create_task(exchange.run_asgi(self._select_app(exchange)))
             exchange.cancel_on_disconnect(task)
@@ -740,8 +754,7 @@ class Connection(asyncio.Protocol):
     def _select_app(self, exchange: Exchange) -> App:
         """Return the listener's application, or one that rejects the request because of its ``Host`` or ``Origin``."""
         state = self.server_state
-        host = exchange.headers.get(b"host", b"")
-        if host != self.valid_host and not state.allows_host(host):
+        if self.has_unknown_host and state.rejects_host(exchange.headers):
             state.metrics.count_cors_rejection(exchange.method)
             return reject_host
         if state.origins is not None and is_forbidden_write(exchange.method, exchange.headers, state.origins):
@@ -764,10 +777,9 @@ class Connection(asyncio.Protocol):
         """Reject a Host that is invalid, repeated or, except in HTTP/1.0, missing (RFC 9112 3.2)."""
         host = self.headers.get(b"host")
         if host is not None and is_valid_host(host) and all(name != b"host" for name, _ in self.repeated_headers):
-            if self.server_state.allows_host(host):
-                self.valid_host = host
-            else:
-                self.fast_path = None  # The fast path does not check Host. ``_select_app`` does, for each request.
+            self.valid_host = host
+            if not self.server_state.allows_host(host):
+                self.has_unknown_host = True
         elif host is not None or version >= "1.1":
             raise _RejectedError(400)
 

@@ -51,6 +51,7 @@ class HttpServer:
         hosts: frozenset[bytes] | None,
         metrics: Metrics,
         unauthenticated: UnauthenticatedLimits | None,
+        always_checks_host: bool = False,
         name: str = "http",
         clock: Clock | None = None,
         reuse_port: bool = False,
@@ -65,10 +66,11 @@ class HttpServer:
             limits: Per-connection and listener-wide limits.
             budget: Receives the count of response bytes that clients have not read.
             origins: The origins that CORS allows. None allows all.
-            hosts: The public DNS names that ``Host`` may have; see ``cors.is_allowed_host``. None allows all.
+            hosts: The public DNS names that ``Host`` may have; see ``is_allowed_host``. None allows all.
             metrics: Receives the count of requests that are rejected because of their origin or host.
             unauthenticated: The budget of a connection until the application calls ``mark_authenticated`` for one of
                 its requests. None if authentication is disabled.
+            always_checks_host: Whether ``hosts`` applies to all requests, or only to those of browsers over plain HTTP.
             name: The listener's name in logs, errors and metrics.
             clock: Drives all timeouts. Tests pass a fake clock and call :meth:`sweep`.
             reuse_port: Set ``SO_REUSEPORT``, so that several processes share the address and its connections.
@@ -85,6 +87,7 @@ class HttpServer:
             budget=budget,
             origins=origins,
             hosts=hosts,
+            always_checks_host=always_checks_host,
             metrics=metrics,
             unauthenticated=unauthenticated,
         )

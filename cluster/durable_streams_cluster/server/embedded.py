@@ -82,8 +82,8 @@ class EmbeddedNode:
             settings: Any limit, by its configuration name (``max_append_bytes="16MiB"``, ``sse_lifetime="30s"``). Also
                 ``node`` (the node name), ``auth_file`` (if the application does not authenticate requests itself),
                 ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach), ``cors_origins`` (the
-                only websites that may call the mounted application, also with credentials), ``check_host`` (to prevent
-                DNS rebinding in a container or behind a reverse proxy), ``console`` (False to omit the web console),
+                only websites that may call the mounted application, also with credentials), ``check_host`` (to reject
+                unknown host names from all clients, not only browsers), ``console`` (False to omit the web console),
                 ``traces`` (to record writes as child spans of the application's spans), and ``bucket``, ``pack_after``
                 and ``erase_within``.
 
@@ -102,7 +102,7 @@ class EmbeddedNode:
         self._mount = MountedApp(
             config.limits,
             config.origins,
-            hosts=config.allowed_hosts(config.listen.http),
+            hosts=config.allowed_hosts,
             always_checks_host=config.always_checks_host,
         )
         self._run: _Run | None = None

@@ -33,8 +33,8 @@ from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S, GrpcServer
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.admin.routes import build_admin_routes
 from durable_streams_cluster.http_api.app import HttpApp
-from durable_streams_cluster.http_api.cors import ForeignPageGuard
 from durable_streams_cluster.http_api.extensions import HttpRoutes
+from durable_streams_cluster.http_api.foreign_pages import ForeignPageGuard
 from durable_streams_cluster.http_api.openapi.general import describe_ops
 from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.http_api.whoami import build_whoami_routes
@@ -229,7 +229,8 @@ class Gateway:
             limits,
             budget=app.budget,
             origins=config.origins,
-            hosts=config.allowed_hosts(config.http),
+            hosts=config.allowed_hosts,
+            always_checks_host=config.always_checks_host_on(config.http),
             metrics=self.metrics,
             unauthenticated=security.unauthenticated_limits(limits),
             reuse_port=reuse_port,
@@ -263,7 +264,8 @@ class Gateway:
             )
         self.ops = build_ops_server(
             config.ops,
-            hosts=config.allowed_hosts(config.ops),
+            hosts=config.allowed_hosts,
+            always_checks_host=config.always_checks_host_on(config.ops),
             readiness=self._readiness,
             metrics=self.metrics,
             limits=limits,

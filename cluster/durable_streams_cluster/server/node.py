@@ -157,7 +157,8 @@ class Node:
         self._grpc = self._core.build_grpc_server(security.client_certificates)
         self._ops = build_ops_server(
             config.listen.ops,
-            hosts=config.allowed_hosts(config.listen.ops),
+            hosts=config.allowed_hosts,
+            always_checks_host=config.always_checks_host_on(config.listen.ops),
             readiness=self._core.readiness,
             metrics=self._metrics,
             limits=config.limits,
@@ -292,7 +293,8 @@ class Node:
             config.limits,
             budget=app.budget,
             origins=config.origins,
-            hosts=config.allowed_hosts(config.listen.http),
+            hosts=config.allowed_hosts,
+            always_checks_host=config.always_checks_host_on(config.listen.http),
             metrics=self._metrics,
             unauthenticated=self._security.unauthenticated_limits(config.limits),
             reuse_port=config.listen.shared_grpc is not None,

@@ -41,6 +41,7 @@ def build_ops_server(
     address: Address,
     *,
     hosts: frozenset[bytes] | None,
+    always_checks_host: bool,
     readiness: Readiness,
     metrics: Metrics,
     limits: Limits,
@@ -60,6 +61,7 @@ def build_ops_server(
         budget=budget,
         origins=None,
         hosts=hosts,
+        always_checks_host=always_checks_host,
         metrics=Metrics(),  # The limits of this listener must not be mistaken for those of clients.
         unauthenticated=unauthenticated,
         name="ops",

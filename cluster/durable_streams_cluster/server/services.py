@@ -32,8 +32,8 @@ from durable_streams_cluster.grpc_api.control_admin import serve_admin_calls
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend
 from durable_streams_cluster.http_api.admin.routes import build_admin_routes
 from durable_streams_cluster.http_api.app import HttpApp
-from durable_streams_cluster.http_api.cors import ForeignPageGuard
 from durable_streams_cluster.http_api.extensions import HttpExtension
+from durable_streams_cluster.http_api.foreign_pages import ForeignPageGuard
 from durable_streams_cluster.http_api.whoami import build_whoami_routes
 from durable_streams_cluster.membership.manager import MembershipManager
 from durable_streams_cluster.membership.topology import TopologyPublisher

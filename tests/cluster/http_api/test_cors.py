@@ -6,7 +6,8 @@ import pytest
 from durable_streams_cluster import EmbeddedNode
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.server import parse_origins
-from durable_streams_cluster.http_api import cors
+from durable_streams_cluster.http_api.hosts import is_allowed_host
+from tests.support.client_headers import OTHER_CLIENTS, PLAIN_HTTP_BROWSERS
 
 MINE = "https://mine.test"
 OTHER = "https://other.test"
@@ -86,12 +87,12 @@ def test_allows_only_configured_hosts_and_those_outside_the_public_dns() -> None
     allowed = b"x gateway:4537 LOCALHOST:1 localhost. a.localhost host.docker.internal:80 10.0.0.1:9 [::1] [::1]:1"
     kubernetes = b"gateway.prod.svc:4537 gateway.prod.svc.cluster.local. n-0.peers.prod.svc.cluster.local:4437"
     for host in (b"", b"Mine.test:8443", *allowed.split(), *kubernetes.split()):
-        assert cors.is_allowed_host(host, names), host
+        assert is_allowed_host(host, names), host
     rejected = (
         b"evil.test evil.test.:1 evil. a.mine.test localhost.evil.test 127.0.0.1.evil.test a.notlocalhost a.test:"
     )
     for host in (*rejected.split(), b"a.svc.evil.test", b"evil.local"):
-        assert not cors.is_allowed_host(host, names), host
+        assert not is_allowed_host(host, names), host
 
 
 CROSS_SITE = {"sec-fetch-site": "cross-site"}
@@ -159,6 +160,22 @@ async def test_rejects_foreign_pages(headers):
     assert await send_requests(headers) == ([403] * 4, False)
 
 
+@pytest.mark.parametrize(
+    ("host", "extra", "status"),
+    [
+        *((host, {}, 200) for host in ("127.0.0.1:4437", "localhost", "streams.app.localhost:1", "[::1]:4437")),
+        *((host, {}, 403) for host in ("streams.test", "node.internal", "10.0.0.1", "127.0.0.1.evil.test")),
+        ("127.0.0.1", CROSS_SITE, 403),
+        ("127.0.0.1", {"referer": f"{OTHER}/"}, 403),
+        ("127.0.0.1", {"origin": "null"}, 403),
+    ],
+)
+async def test_serves_same_site_image_without_referer_only_on_loopback(host, extra, status):
+    image = {"host": host, "sec-fetch-site": "same-site", "sec-fetch-mode": "no-cors", "sec-fetch-dest": "image"}
+    (read_status, *_), _ = await send_requests(image | extra)
+    assert read_status == status
+
+
 async def test_foreign_page_can_only_link_to_a_stream():
     assert await send_requests(LINK) == ([200, 403, 403, 403], False)
 
@@ -200,3 +217,21 @@ async def test_embedded_node_rejects_rebound_host(host, server, settings, status
         response = await client.get(f"http://{host}/v1/stream/")
     assert response.status_code == status
     assert ("public_url" in response.text) == (status == 403)
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [*((headers, 403) for headers in PLAIN_HTTP_BROWSERS), *((headers, 200) for headers in OTHER_CLIENTS)],
+)
+async def test_embedded_node_in_container_checks_host_only_for_plain_http_browsers(headers, status):
+    async def app(scope, receive, send):
+        # A page can obtain this scheme with X-Forwarded-Proto.
+        await node.asgi({**scope, "server": ("10.0.0.1", 8000), "scheme": "https"}, receive, send)
+
+    async with (
+        EmbeddedNode(None, public_url="http://app.test") as node,
+        httpx.AsyncClient(transport=httpx.ASGITransport(app), headers=headers) as client,
+    ):
+        assert (await client.get("http://unknown.test:8000/v1/stream/")).status_code == status
+        for host in ("app.test", "127.0.0.1:8000", "app.prod.svc"):
+            assert (await client.get(f"http://{host}/v1/stream/")).status_code == 200

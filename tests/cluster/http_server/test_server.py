@@ -340,7 +340,27 @@ async def test_rejects_each_request_for_another_host_before_the_fast_path() -> N
     hosts = [b"localhost", b"evil.test", b"evil.test", b"mine.test:8080", b"evil.test", b"localhost"]
     requests = [b"POST / HTTP/1.1\r\nhost: %b\r\ncontent-length: 1\r\n\r\nx" % host for host in hosts]
     expected = [200, 403, 403, 200, 403, 200]
-    async with serving(App(), hosts=frozenset([b"mine.test"])) as world:
+    async with serving(App(), hosts=frozenset([b"mine.test"]), always_checks_host=True) as world:
+        client = await world.connect()
+        for request, status in zip(requests, expected, strict=True):
+            client.send(request)
+            assert await client.status() == status
+        pipelining = await world.connect()
+        pipelining.send(b"".join(requests))
+        assert [await pipelining.status() for _ in requests] == expected
+
+
+async def test_backend_with_unknown_host_keeps_fast_path_on_connection_that_browsers_share() -> None:
+    class App:
+        def begin(self, request: Any) -> bool:
+            request.respond(204, [], b"")
+            return True
+
+    backend = b"GET / HTTP/1.1\r\nhost: streams.dev\r\n\r\n"
+    browser = b"GET / HTTP/1.1\r\nhost: streams.dev\r\naccept-language: en\r\n\r\n"
+    requests = [backend, browser, backend, browser.replace(b"streams.dev", b"localhost"), browser]
+    expected = [204, 403, 204, 204, 403]
+    async with serving(App(), hosts=frozenset()) as world:
         client = await world.connect()
         for request, status in zip(requests, expected, strict=True):
             client.send(request)

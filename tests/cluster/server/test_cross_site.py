@@ -13,8 +13,9 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from tests.support import nginx
 from tests.support.asgi_server import serving
+from tests.support.client_headers import OTHER_CLIENTS, PLAIN_HTTP_BROWSERS
 from tests.support.gateway_process import GatewayServer
-from tests.support.server_process import LOOPBACK, ROOT, Server, free_ports, running, running_server
+from tests.support.server_process import LOOPBACK, ROOT, Server, expose, free_ports, running, running_server
 
 pytestmark = pytest.mark.integration
 
@@ -131,6 +132,20 @@ def test_listeners_reject_rebound_host(servers: list[Server]) -> None:
             assert response.status_code == 401, "a producer would take 403 for a stale epoch"
 
 
+def test_listeners_on_all_interfaces_check_host_only_for_plain_http_browsers(tmp_path) -> None:
+    node = Server(tmp_path, ["--in-memory"])
+    gateway = GatewayServer(tmp_path, [f"{LOOPBACK}:{node.ports['grpc']}"])
+    with running(expose(node)), running(expose(gateway)), httpx.Client() as client:
+        client.put(node.stream("s"), content="secret").raise_for_status()
+        for server in (node, gateway):
+            for url in (server.stream("s"), server.stream(""), f"{server.ops_url}/metrics"):
+                for headers in OTHER_CLIENTS:
+                    assert client.get(url, headers={**headers, "host": "streams.dev"}).status_code == 200
+                for headers in PLAIN_HTTP_BROWSERS:
+                    assert client.get(url, headers={**headers, "host": "streams.dev"}).status_code == 403
+                    assert client.get(url, headers=headers).status_code == 200
+
+
 @pytest.mark.parametrize("forwarded_host", ["$host", "$http_host", "$proxy_host"])
 async def test_embedded_node_rejects_rebound_host_but_serves_a_local_nginx(forwarded_host, tmp_path) -> None:
     (port,) = free_ports(1)
@@ -154,22 +169,21 @@ async def test_embedded_node_rejects_rebound_host_but_serves_a_local_nginx(forwa
         ({"advertise": "n1", "public-url": "https://A.test:1/x"}, {b"n1", b"a.test"}),
         ({"advertise": "n1", "cors-origins": "http://b.test:3000"}, {b"n1", b"b.test"}),
         ({"auth-file": "auth.toml"}, None),
-        ({"http": "0.0.0.0:4437", "allow-unauthenticated": "true"}, None),
-        ({"advertise": "n1", "http": "0.0.0.0:4437", "allow-unauthenticated": "true", "check-host": "true"}, {b"n1"}),
+        ({"advertise": "n1", "http": "0.0.0.0:4437", "allow-unauthenticated": "true"}, {b"n1"}),
         ({"auth-file": "auth.toml", "check-host": "true"}, None),
     ],
 )
-def test_checks_host_on_loopback_or_on_request_without_auth_file(
-    flags: dict[str, str], expected: set[bytes] | None
-) -> None:
+def test_allows_configured_hosts_without_auth_file(flags: dict[str, str], expected: set[bytes] | None) -> None:
     config = Config.load(flags, {}, None)
-    assert config.allowed_hosts(config.listen.http) == expected
+    assert config.allowed_hosts == expected
 
 
 def test_compose_example_checks_host() -> None:
     services = yaml.safe_load((ROOT / "examples/compose/compose.yaml").read_text())["services"]
     gateway = GatewayConfig.load({}, services.pop("gateway")["environment"], None)
-    assert gateway.allowed_hosts(gateway.http) == set()
+    assert gateway.allowed_hosts == set()
+    assert gateway.always_checks_host_on(gateway.http)
     for name, service in services.items():
         node = Config.load({}, service["environment"], None)
-        assert node.allowed_hosts(node.listen.http) == {name.encode()}
+        assert node.allowed_hosts == {name.encode()}
+        assert node.always_checks_host_on(node.listen.http)

@@ -7,7 +7,7 @@ could administer a node without authentication.
 from collections.abc import Iterable
 from urllib.parse import urlsplit
 
-from durable_streams_cluster.http_api import cors, responses
+from durable_streams_cluster.http_api import cors, hosts, responses
 from durable_streams_cluster.http_api.extensions import RequestRejected
 from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, RESOURCE_POLICY, Headers
 from durable_streams_cluster.http_api.responses import Header
@@ -35,7 +35,7 @@ class CrossSiteGuard:
         HTTPS would prevent the attack, but the scheme of a request is no evidence: an ASGI server may take it from
         ``X-Forwarded-Proto``, which the page can set.
         """
-        if not cors.is_allowed_host(headers.get(b"host", b""), self._hosts):
+        if not hosts.is_allowed_host(headers.get(b"host", b""), self._hosts):
             raise _reject(
                 "Host",
                 "without credentials, the admin API accepts only an IP address, a local name or the host of "
