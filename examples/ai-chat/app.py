@@ -202,10 +202,11 @@ def check_author(context: SendContext) -> Response | None:
 
 
 @app.api_route("/api/team/chat{path:path}", methods=["GET", "POST", "DELETE"], include_in_schema=False)
-async def team_chat(request: Request, user: User) -> Response:
+async def team_chat(request: Request, user: User, login: Annotated[Stream, Depends(login_stream)]) -> Response:
     chats: AiSdkChats = app.state.chats
+    has_access = partial(authenticate, login)  # A logout also ends the stream of another member's answer.
     return await chats.dispatch_request(
-        request, generate, tenant=TEAM, user=user, before_send=check_author, sdk_version=7
+        request, generate, tenant=TEAM, user=user, has_access=has_access, before_send=check_author, sdk_version=7
     )
 
 

@@ -64,6 +64,12 @@ function onFinish(context) {
   if (context.chatId === "failing-hook") throw new Error("the hook failed");
 }
 
+function authenticate({ headers }) {
+  const logoutGate = headers.get("x-logout");
+  if (logoutGate && existsSync(logoutGate)) return JSON.parse(readFileSync(logoutGate, "utf8") || "null");
+  return JSON.parse(headers.get("x-login"));
+}
+
 function getHandler(frontend, request) {
   const key = `${frontend} ${request.headers.get("x-cluster")}`;
   if (!handlers.has(key)) {
@@ -82,7 +88,7 @@ function getHandler(frontend, request) {
       fileOrigins,
       requireFinishReason: settings.requireFinishReason,
       api: `/${frontend}/chat`,
-      authenticate: ({ headers }) => JSON.parse(headers.get("x-login")),
+      authenticate,
       clientTools: ["locate"],
       shareSecret: "s".repeat(32),
       generate,

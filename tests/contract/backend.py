@@ -126,6 +126,8 @@ async def serve_chat(request: Request) -> Any:
         {"user": login.get("user"), "tenant": login.get("tenant")} if isinstance(login, dict) else {"user": login}
     )
     chats = await get_handler(request)
+    if "x-logout" in request.headers and isinstance(chats, AiSdkChats):
+        identity["has_access"] = lambda: not Path(request.headers["x-logout"]).exists()
     return await chats.dispatch_request(
         request, generate, **identity, client_tools=["locate"], before_send=before_send, on_finish=on_finish
     )

@@ -6,6 +6,8 @@ One process per language serves both frontends. Each request scripts the backend
   ``drainSeconds`` is the time for which the step ``close`` lets answers finish. Its ``prefix``, ``token``,
   ``limits``, ``leaseSeconds``, ``fileOrigins`` and ``requireFinishReason`` replace the defaults.
   Each value of that header has its own handler.
+- The header ``X-Logout`` names a gate that ends the login of a request in flight. If its file has another login,
+  TypeScript's ``authenticate`` returns that one.
 - The body's ``script`` has the model's chunks. The step ``{"wait": GATE}`` waits for ``Backend.open_gate``, and
   ``{"throw": TEXT}`` raises an exception. A response without a request runs the script of ``Page.set_script``.
 - The step ``{"cancel": true}`` raises a cancellation, and ``{"close": true}`` begins the handler's shutdown.

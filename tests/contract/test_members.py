@@ -1,15 +1,17 @@
 """Several members of a tenant in one chat. The modules of the frontends test continuations."""
 
+import json
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
 
-from tests.contract.harness import Backend, Page, assert_error, new_id
+from tests.contract.harness import Backend, Page, assert_error, new_id, parse_events
 
 pytestmark = pytest.mark.integration
 
 BUSY_TEXT = "Another member's answer is in progress. Wait for it to end, or stop it."
+ACCESS_ENDED_TEXT = "The connection to another member's answer has ended. Reload the page to see the rest."
 
 
 def is_own_response(page: Page) -> object:
@@ -59,6 +61,32 @@ def test_commit_refuses_message_if_answer_starts_during_hook(page: Page) -> None
         assert_error(sending.result(), 423, BUSY_TEXT)
     page.backend.open_gate(answer_gate)
     assert page.wait_for("onFinish")[0]["status"] == "finished"
+
+
+@pytest.mark.parametrize("frontend", ["ai-sdk"])
+def test_removal_ends_only_streams_of_answer_of_other_member(page: Page) -> None:
+    answer_gate = new_id()
+    script = [*page.answer("Earlier", gate=answer_gate), *page.answer("Later")]
+    page.start("c", [page.question("Hi")], script=script)
+    logout = new_id()
+    move = new_id()
+
+    def follow(user: str, gate: str):
+        return page.as_member(user).request("GET", "/c/stream", stream=True, headers={"X-Logout": gate})
+
+    kept = [follow("ann", logout), follow("cem", new_id())]
+    ended = [follow("bob", logout), follow("dan", move)]
+    page.backend.open_gate(logout)
+    (page.backend.folder / move).write_text(json.dumps({"tenant": new_id(), "user": "dan"}))
+    for response in ended:
+        response.read()
+        assert parse_events(response)[-1] == {"type": "error", "errorText": ACCESS_ENDED_TEXT}
+    page.backend.open_gate(answer_gate)
+    for response in kept:
+        response.read()
+        assert "Later" in response.text
+        assert parse_events(response)[-1]["type"] == "finish"
+    assert page.errors() == []
 
 
 @pytest.mark.parametrize("cause", ["own message", "stop by member", "update"])

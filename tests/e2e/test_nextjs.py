@@ -404,3 +404,18 @@ async def test_idle_tab_does_not_keep_instance_alive(application: Application, t
         await wait_until_finished(tab, [call])
         await asyncio.to_thread(application.first.begin_shutdown)
         assert await asyncio.to_thread(application.first.process.wait) == 128 + signal.SIGTERM
+
+
+def test_repeated_authenticate_can_read_cookies(url: str) -> None:
+    def request(member: str, method: str, path: str = "", **options):
+        headers = {"Cookie": f"member={member}"}
+        return httpx.stream(method, f"{url}/api/team{path}", headers=headers, timeout=TIMEOUT_S, **options)
+
+    question = {"id": "q", "role": "user", "parts": [{"type": "text", "text": "Hi"}]}
+    with request("ann", "POST", json={"id": "c", "messages": [question]}) as own:
+        with request("removed", "GET", "/c/stream") as removed:
+            assert b"The connection to another member's answer has ended." in removed.read()
+        # The answer finishes only after two repeated calls have found this member's cookie.
+        with request("bob", "GET", "/c/stream") as kept:
+            assert b'"type":"finish"' in kept.read()
+        assert b'"type":"finish"' in own.read()

@@ -393,14 +393,15 @@ export function createChatHandler(options) {
    * @param {Chat} chat
    * @param {Message} message
    * @param {Chunk[]} replay
+   * @param {() => Promise<boolean>} [hasAccess] As for `followResponse`.
    */
-  function follow(chat, message, replay) {
+  function follow(chat, message, replay, hasAccess) {
     const path = childPath(chat, message.metadata.responseId);
     // The holder of a share ID has no token for the owner's streams.
     if (readUrl && replay.length === 0 && !chat.isShared) {
       return respond({ streamUrl: `${String(readUrl).replace(/\/$/, "")}/${encodePath(path)}` });
     }
-    return followResponse(backend, chat, message, replay);
+    return followResponse(backend, chat, message, replay, hasAccess);
   }
 
   /** @param {ChatContext} context */
@@ -422,7 +423,8 @@ export function createChatHandler(options) {
    * Replay the newest assistant message, even if it has finished, because the request does not say what the page has.
    * @param {ChatContext} context
    */
-  async function resume({ chat }) {
+  async function resume(context) {
+    const { chat, user } = context;
     const { transcript, isStreaming, terminal } = await ChatLog.read(store, chat);
     const last = transcript.messages.at(-1);
     if (last?.role !== "assistant") return respond();
@@ -432,7 +434,10 @@ export function createChatHandler(options) {
       const end = terminal ?? (last.metadata?.responseStatus === "failed" ? ERROR_CHUNK : { type: "finish" });
       return replayResponse(chat, [...(await replayChunks(last)), end]);
     }
-    return follow(chat, initial, initial.parts.length > 0 ? await replayChunks(initial) : []);
+    const replay = initial.parts.length > 0 ? await replayChunks(initial) : [];
+    // A visitor has no login. Their stream ends with the share.
+    if (chat.isShared || transcript.belongsTo(initial, user)) return follow(chat, initial, replay);
+    return follow(chat, initial, replay, () => backend.hasSameLogin(context));
   }
 
   /** @param {ChatContext} context */

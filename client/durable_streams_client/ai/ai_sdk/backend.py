@@ -15,6 +15,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from durable_streams_client._internal.tasks import discard_exception, wait_shielded
+from durable_streams_client.ai.ai_sdk.access import AccessCheck, wait_for_access_end
 from durable_streams_client.ai.ai_sdk.attempt_limiter import AttemptLimiter
 from durable_streams_client.ai.ai_sdk.changes import ChangePoller
 from durable_streams_client.ai.ai_sdk.compaction import Compactor
@@ -154,6 +155,7 @@ class AiSdkChats(ChatBackend):
         *,
         user: str | None,
         tenant: str | OwnTenant = OwnTenant.USER,
+        has_access: Callable[[], object] | None = None,
         client_tools: Collection[str] = (),
         before_send: BeforeSend | None = None,
         on_finish: Callable[[AiSdkFinishContext], object] | None = None,
@@ -162,8 +164,8 @@ class AiSdkChats(ChatBackend):
     ) -> Response:
         """Serve any request of a page. Route all ``GET``, ``POST`` and ``DELETE`` requests under one path to it.
 
-        The functions may be asynchronous. ``generate`` and ``on_finish`` run in the background, so they must not use a
-        resource that ends with the request, such as its database session.
+        The functions may be asynchronous. ``generate``, ``has_access`` and ``on_finish`` run in the background, so they
+        must not use a resource that ends with the request, such as its database session.
 
         Args:
             request: The request. Its route must end with ``{path:path}``, as in ``/api/chat{path:path}``.
@@ -172,6 +174,9 @@ class AiSdkChats(ChatBackend):
             user: The authenticated user. Limits apply per user. If it is None or empty, the request gets status 401.
             tenant: The owner of the chats, such as an organization. Its users share all of them. If the argument is
                 omitted, each user is their own tenant. The IDs of users and tenants share one namespace.
+            has_access: A function that returns whether the user is still signed in and belongs to the tenant. It is
+                called every five seconds while the request follows another member's answer. A false result or an
+                exception ends that HTTP response with an error. Without the function, it ends after 60 seconds.
             client_tools: The names of the tools whose results a page may supply.
             before_send: A function that takes a ``SendContext`` before anything is stored or stopped. To refuse the
                 request, it returns the HTTP response for the page.
@@ -198,7 +203,7 @@ class AiSdkChats(ChatBackend):
         routes: Routes = {
             "POST /": partial(self._send, hooks, read_url, self._recovery),
             "GET /:id": self._load_history,
-            "GET /:id/stream": partial(self._resume, read_url, sdk_version),
+            "GET /:id/stream": partial(self._resume, read_url, sdk_version, has_access),
             "POST /:id/stop": self._stop,
             "GET /:id/changes": self._serve_changes,
         }
@@ -480,7 +485,9 @@ class AiSdkChats(ChatBackend):
         history = await context.meter.compute(_encode_history, log, context.query("after"), context.user)
         return MeteredResponse(context.meter, history, HTTPStatus.OK, NO_STORE, JSON_TYPE)
 
-    async def _resume(self, read_url: str | None, sdk_version: int, context: RouteContext) -> Response:
+    async def _resume(
+        self, read_url: str | None, sdk_version: int, has_access: AccessCheck | None, context: RouteContext
+    ) -> Response:
         """Replay the newest assistant message, even if it has finished. The request does not say what the page has."""
         meter = context.meter
         chat = self._open_chat(context)
@@ -494,7 +501,9 @@ class AiSdkChats(ChatBackend):
         replay = list(replay_chunks(message, sdk_version))
         follow = partial(follow_response, self._writer, self._compactor, chat, message, replay)
         if read_url is None:
-            return EventStreamResponse(meter, follow())
+            if log.transcript.belongs_to(message, context.user):
+                return EventStreamResponse(meter, follow())
+            return EventStreamResponse(meter, follow(partial(wait_for_access_end, has_access)))
         if not message["parts"]:
             return location_response(read_url, chat.child(log.transcript.newest_id))
         # The official transport reads only one stream, and that of a continuation lacks the earlier parts.

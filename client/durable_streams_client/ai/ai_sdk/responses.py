@@ -3,13 +3,16 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
+from typing import Any
 
 from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 
+from durable_streams_client._internal.tasks import discard_exception
+from durable_streams_client.ai.ai_sdk.access import ACCESS_ENDED_TEXT
 from durable_streams_client.ai.ai_sdk.compaction import Compactor
 from durable_streams_client.ai.ai_sdk.interruptions import Message
 from durable_streams_client.ai.ai_sdk.messages import (
@@ -107,20 +110,33 @@ async def read_to_end(chat: Chat, message: Message) -> UIMessageBuilder:
 
 
 async def follow_response(
-    writer: ResponseWriter, compactor: Compactor, chat: Chat, message: Message, replay: Sequence[Chunk] = ()
+    writer: ResponseWriter,
+    compactor: Compactor,
+    chat: Chat,
+    message: Message,
+    replay: Sequence[Chunk] = (),
+    wait_for_access_end: Callable[[], Awaitable[None]] = asyncio.Future,
 ) -> AsyncGenerator[bytes, None]:
-    """Yield ``replay`` and then a response that extends ``message``, as server-sent events."""
+    """Yield ``replay`` and then a response that extends ``message``, as server-sent events.
+
+    If ``wait_for_access_end`` returns first, the events end with an error. By default, it never returns.
+    """
     builder = await chat.meter.compute(UIMessageBuilder, message)
     if replay:
         yield await chat.meter.compute(encode_events, replay)
+    access_end = asyncio.ensure_future(wait_for_access_end())
     try:
         async with chat.child(message["metadata"]["responseId"]).consume() as consumer:
             while builder.terminal is None:
                 # After a disconnect, Starlette cancels this task repeatedly, which would interrupt the cleanup of
                 # the read and leak its connection. Closing the consumer ends the separate task.
                 reading = asyncio.ensure_future(anext(consumer, None))
-                while not (await asyncio.wait([reading], timeout=KEEP_ALIVE_INTERVAL_S))[0]:
+                while not await _wait_for_any(reading, access_end, timeout_s=KEEP_ALIVE_INTERVAL_S):
                     yield b": keep-alive\n\n"
+                if access_end.done():
+                    reading.add_done_callback(discard_exception)
+                    yield encode_events([error_chunk(ACCESS_ENDED_TEXT)])
+                    break
                 stream_page = reading.result()
                 chunks = builder.feed(stream_page.json() if stream_page else [], is_last=stream_page is None)
                 if builder.terminal is not None:
@@ -130,7 +146,15 @@ async def follow_response(
                 yield encode_events(merge_deltas(chunks, MAX_REPLAY_DELTA_CHARACTERS))
     except DurableStreamError as error:
         yield encode_events([error_chunk(writer.format_error(error))])
+    finally:
+        access_end.cancel()
     yield DONE_EVENT
+
+
+async def _wait_for_any(*futures: asyncio.Future[Any], timeout_s: float) -> bool:
+    """Wait until one of the futures is done. Return False after the timeout."""
+    done, _ = await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    return bool(done)
 
 
 class EventStreamResponse(StreamingResponse):

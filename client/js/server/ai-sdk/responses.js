@@ -1,5 +1,6 @@
 // The stream of one AI SDK response: writing it, stopping it, and sending it to a page.
 import { AnswerWriter, hasEnded, SHUTDOWN_MESSAGE } from "../answer-writer.js";
+import { ACCESS_ENDED_TEXT, waitForAccessEnd } from "../chats/access.js";
 import { isMissing } from "../chats/errors.js";
 import { exceedsDepth, isObject, MAX_DEPTH } from "../chats/json.js";
 import { childPath } from "../chats/store.js";
@@ -41,6 +42,8 @@ const KEEP_ALIVE_INTERVAL_MS = 5000;
 const MAX_CHUNK_DEPTH = MAX_DEPTH - 10;
 /** How long a writer retries each read of its own response. It outlasts a long poll. */
 const READ_TIMEOUT_MS = 120_000;
+/** The reason for aborting a read whose user has lost access. */
+const ACCESS_ENDED = new Error(ACCESS_ENDED_TEXT);
 const CLOSE_HEADERS = { "Stream-Closed": "true" };
 /** The type of the item that carries a response's terminal chunk to the writer, which stores it with the close. */
 const END = "end";
@@ -246,18 +249,21 @@ export function replayResponse(chat, chunks) {
  * @param {Chat} chat
  * @param {Message} message The message that the response extends.
  * @param {Chunk[]} replay
+ * @param {() => Promise<boolean>} [hasAccess] A check to repeat. If it refuses, the stream ends with an error.
  */
-export function followResponse({ store, onError }, chat, message, replay) {
+export function followResponse({ store, onError }, chat, message, replay, hasAccess) {
   const path = childPath(chat, message.metadata.responseId);
   const builder = new MessageBuilder(message);
   const reading = new AbortController();
   const streamPages = store.follow(chat, path, "-1", reading.signal);
   /** @type {ReturnType<typeof setInterval> | undefined} */
   let timer;
+  if (hasAccess) waitForAccessEnd(hasAccess, reading.signal, onError).then(() => reading.abort(ACCESS_ENDED));
 
   async function readChunks() {
     try {
       const { value: streamPage } = await streamPages.next();
+      reading.signal.throwIfAborted();
       const chunks = await builder.feed(streamPage ? streamPage.items : [], !streamPage);
       if (!builder.terminal) return chunks;
       await streamPages.return();
@@ -265,8 +271,11 @@ export function followResponse({ store, onError }, chat, message, replay) {
       await compactResponse(store, chat, builder).catch(onError);
       return chunks;
     } catch (error) {
+      if (reading.signal.reason === ACCESS_ENDED) {
+        builder.terminal = { type: "error", errorText: ACCESS_ENDED_TEXT };
+        return [builder.terminal];
+      }
       reading.signal.throwIfAborted();
-      reading.abort();
       if (!isMissing(error)) onError(error);
       builder.terminal = ERROR_CHUNK;
       return [ERROR_CHUNK];
@@ -286,7 +295,9 @@ export function followResponse({ store, onError }, chat, message, replay) {
         clearInterval(timer);
       }
       controller.enqueue(encodeUtf8(events + (builder.terminal ? DONE_EVENT : "")));
-      if (builder.terminal) controller.close();
+      if (!builder.terminal) return;
+      reading.abort();
+      controller.close();
     },
     cancel() {
       clearInterval(timer);

@@ -46,7 +46,8 @@ const INTERRUPT_TIMEOUT_MS = 5000;
  * The options of every chat handler.
  * @typedef {object} ChatOptions
  * @property {Cluster} cluster
- * @property {(request: Request) => Login | Promise<Login>} authenticate Returns who has sent a request.
+ * @property {(request: Request) => Login | Promise<Login>} authenticate Returns who has sent a request. It is called
+ *   again every five seconds while the request streams another member's answer.
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that outlasts an HTTP response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
@@ -220,6 +221,15 @@ export class ChatBackend {
   /** Throw a `RequestError` if a shutdown has begun. */
   requireOpen() {
     if (this.closeSignal.aborted) throw new RequestError("The server is shutting down. Try again.", 503);
+  }
+
+  /**
+   * Return whether a request still has the login with which it has arrived.
+   * @param {UserContext} context
+   */
+  async hasSameLogin({ request, tenant, user }) {
+    const login = splitLogin(await this.#options.authenticate(request));
+    return login.tenant === tenant && login.user === user;
   }
 
   /**
@@ -412,12 +422,17 @@ function toListResponse(meter, { body }) {
  * @throws {RequestError | TypeError} The login has no user, or no tenant.
  */
 function parseLogin(login) {
-  const { tenant, user } = login && typeof login === "object" ? login : { tenant: login, user: login };
+  const { tenant, user } = splitLogin(login);
   if (!user) throw new RequestError("You are not signed in.", 401);
   if (typeof user !== "string" || typeof tenant !== "string" || tenant === "") {
     throw new TypeError(`the user and the tenant must be non-empty strings, got ${JSON.stringify({ user, tenant })}`);
   }
   return { tenant, user };
+}
+
+/** @param {Login} login */
+function splitLogin(login) {
+  return login && typeof login === "object" ? login : { tenant: login, user: login };
 }
 
 /** @param {string} pattern */
