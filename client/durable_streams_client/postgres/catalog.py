@@ -212,6 +212,11 @@ class Table(msgspec.Struct, frozen=True):
     publication_version: str
 
     @property
+    def has_full_identity(self) -> bool:
+        """Whether the table and all its partitions have ``REPLICA IDENTITY FULL``."""
+        return all(member.has_full_identity for member in self.members)
+
+    @property
     def target(self) -> sql.Composable:
         """The table in a query or a publication: with its partitions, but without tables that inherit from it."""
         return sql.SQL(self.name if self.kind == "p" else f"ONLY {self.name}")

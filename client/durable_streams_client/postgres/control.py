@@ -107,7 +107,7 @@ class ControlStream:
         checkpoint: The last checkpoint, or None if there is none.
         tables: The state of each event type.
         streams: The path of each stream that may have been written, and whether changes for it have been discarded.
-        repairs: The event types for which ``postgres verify`` has requested a snapshot.
+        repairs: The event types for which ``postgres verify`` has requested a snapshot that is not complete.
     """
 
     def __init__(self, stream: Stream) -> None:

@@ -60,13 +60,16 @@ class Column(msgspec.Struct, frozen=True):
 
 
 class Relation(msgspec.Struct, frozen=True):
-    """A table definition, sent before the first change in a session and again whenever it may have changed."""
+    """A table definition, sent before the first change in a session and again whenever it may have changed.
+
+    ``identity`` has the names of the columns in the replica identity, which are all columns if that is ``FULL``.
+    """
 
     oid: int
     schema: str
     name: str
     columns: tuple[Column, ...]
-    has_full_identity: bool
+    identity: frozenset[str]
 
 
 class Insert(msgspec.Struct, gc=False):
@@ -108,6 +111,7 @@ Message = Begin | Commit | Relation | Insert | Update | Delete | Truncate
 
 _POSTGRES_EPOCH_S = 946_684_800  # 2000-01-01 in Unix time
 _TEXT, _NULL, _UNCHANGED_TOAST, _NEW_TUPLE = b"tnuN"
+_IDENTITY_FLAG = 1
 
 _unpack_uint16 = struct.Struct("!H").unpack_from
 _unpack_uint32 = struct.Struct("!I").unpack_from
@@ -192,13 +196,16 @@ def _parse_string(payload: bytes, position: int, codec: str) -> tuple[str, int]:
 def _parse_relation(payload: bytes, codec: str) -> Relation:
     schema, position = _parse_string(payload, 5, codec)
     name, position = _parse_string(payload, position, codec)
-    has_full_identity = payload[position] == ord("f")
-    (count,) = _unpack_uint16(payload, position + 1)
+    (count,) = _unpack_uint16(payload, position + 1)  # Skips the kind of the replica identity.
     position += 3
     columns = []
+    identity = set()
     for _ in range(count):
-        column_name, position = _parse_string(payload, position + 1, codec)  # Skips the flags.
+        flags = payload[position]
+        column_name, position = _parse_string(payload, position + 1, codec)
+        if flags & _IDENTITY_FLAG:
+            identity.add(column_name)
         type_oid, _type_modifier = struct.unpack_from("!Ii", payload, position)
         position += 8
         columns.append(Column(column_name, type_oid))
-    return Relation(_unpack_uint32(payload, 1)[0], schema, name, tuple(columns), has_full_identity)
+    return Relation(_unpack_uint32(payload, 1)[0], schema, name, tuple(columns), frozenset(identity))

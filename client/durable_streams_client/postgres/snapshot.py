@@ -3,11 +3,14 @@
 Replication writes whole rows. A row that it writes during a snapshot is therefore right, and the snapshot skips it.
 Every other row has not changed since the start, so it does not matter when the scan reads it. The method is similar to
 that of Andreakis and Papapanagiotou, "DBLog: A Watermark Based Change-Data-Capture Framework" (2020).
+
+An incomplete change is the exception: its row may stay wrong, so it requests another snapshot. See ``identity``.
 """
 
 import asyncio
 import contextlib
 import logging
+import time
 from functools import partial
 
 import psycopg
@@ -21,6 +24,7 @@ from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.connection import Connection, connect
 from durable_streams_client.postgres.control import ControlStream
 from durable_streams_client.postgres.encoding import RowEncoder, encode_delete, encode_write
+from durable_streams_client.postgres.identity import RepairPause
 from durable_streams_client.postgres.pgoutput import Values
 from durable_streams_client.postgres.replication import Replicator
 from durable_streams_client.postgres.row_index import RowIndex
@@ -73,18 +77,28 @@ class Snapshotter:
         self._type = ""
         self._generation = 0
         """The event type of the current snapshot, and its generation at the start."""
+        self._pauses: dict[str, RepairPause] = {}
 
     async def run(self) -> None:
         """Take snapshots until the session ends."""
         while True:
             self._tables.has_work.clear()
             for event_type in [*self._control.tables]:
-                state = self._control.tables[event_type]
-                if state.needs_snapshot and (state.version is None or event_type in self._tables.ready):
+                if self._is_due(event_type):
                     await self._try_snapshot(event_type)
             self._status.phase = "streaming"
             self._replicator.may_start.set()
             await self._tables.has_work.wait()
+
+    def _is_due(self, event_type: str) -> bool:
+        state = self._control.tables[event_type]
+        if not state.needs_snapshot:
+            return False
+        table = self._tables.ready.get(event_type)
+        if table is None:
+            return state.version is None
+        pause = self._pauses.get(event_type)
+        return pause is None or not pause.applies(table, self._tables.generations[event_type], time.monotonic())
 
     async def _try_snapshot(self, event_type: str) -> None:
         status = self._status
@@ -117,6 +131,8 @@ class Snapshotter:
         await self._replicator.catch_up(includes_unflushed=has_mutable_types)
         self._check_generation()
         log.info("starting a snapshot", extra={"fields": {"type": event_type}})
+        start_s = time.monotonic()
+        covered_requests = self._tables.repair_requests[event_type]
         with contextlib.closing(RowIndex(event_type)) as index, self._assembler.record_changes(index):
             await self._writer.drain()
             await index.load(self._client, self._control.find_streams(event_type))
@@ -127,7 +143,9 @@ class Snapshotter:
                 await self._replicator.catch_up()
             await self._remove_stale_rows(index)
         await self._replicator.acknowledge()
-        await self._finish(table)
+        await self._finish(table, covered_requests)
+        if table is not None and self._tables.repair_requests[event_type]:
+            self._pauses[event_type] = RepairPause.after_snapshot(table, self._generation, start_s, time.monotonic())
 
     async def _copy(self, table: Table, index: RowIndex) -> None:
         async with TableScanner.open(self._config, table) as scanner:
@@ -177,7 +195,7 @@ class Snapshotter:
             data += b"," + encode_write("insert", self._type, key, value)
         self._writer.write(path, RowChange(data))
 
-    async def _finish(self, table: Table | None) -> None:
+    async def _finish(self, table: Table | None, covered_requests: int) -> None:
         event_type = self._type
         control = self._control
         self._check_generation()
@@ -189,13 +207,17 @@ class Snapshotter:
                 extra={"fields": {"type": event_type, "compaction_requested": self._config.compact}},
             )
             self._check_generation()
-        state = replace(control.tables[event_type], needs_snapshot=False)
+        # The stored flag must stay set for a later request, or a restart would lose that repair.
+        has_later_request = self._tables.repair_requests[event_type] > covered_requests
+        state = replace(control.tables[event_type], needs_snapshot=has_later_request)
         if control.find_streams(event_type, has_gap=True):
             control.set_table(event_type, state)  # The snapshot that repairs a suspended stream needs the old routes.
         elif table is not None:
             control.set_table(event_type, replace(state, routes=(table.template,), needs_compaction=False))
         else:
             control.set_table(event_type, None)
+        if event_type in control.repairs:
+            control.set_repair(event_type, is_requested=False)
         await control.save()
         self._status.snapshots += 1
         log.info("snapshot complete", extra={"fields": {"type": event_type, "rows": self._status.snapshot_rows}})

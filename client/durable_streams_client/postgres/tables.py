@@ -44,6 +44,7 @@ class TableTracker:
         by_oid: The tables whose changes are replicated.
         ready: The tables of which a snapshot can be taken, by event type.
         generations: The number of times that each event type has been invalidated in this session.
+        repair_requests: The number of transactions with incomplete changes of each event type in this session.
         has_work: Set whenever a snapshot may have become due.
         publication_oid: The OID of the publication, once it is known.
     """
@@ -58,6 +59,7 @@ class TableTracker:
         self.by_oid: dict[int, Table] = {}
         self.ready: dict[str, Table] = {}
         self.generations: Counter[str] = Counter()
+        self.repair_requests: Counter[str] = Counter()
         self.has_work = asyncio.Event()
         self.publication_oid = 0
 
@@ -79,7 +81,8 @@ class TableTracker:
                 control.set_table(event_type, TableState(None, state.routes, needs_compaction=True))
         for event_type in [*control.repairs]:
             self.invalidate(event_type, "a repair was requested")
-            control.set_repair(event_type, is_requested=False)
+            if event_type not in control.tables:  # Otherwise, the snapshot removes the request when it is complete.
+                control.set_repair(event_type, is_requested=False)
         await self._correct_publication(
             [table for _, table in await read_tables(self._connection, self._config) if table]
         )
@@ -87,12 +90,15 @@ class TableTracker:
 
     def invalidate(self, event_type: str, reason: str) -> None:
         """Record that a table needs a snapshot, and make the one in progress obsolete."""
-        if (state := self._control.tables.get(event_type)) is not None:
-            if not state.needs_snapshot:
-                log.info("a table needs a snapshot", extra=_fields(event_type, reason=reason))
-            self._control.set_table(event_type, replace(state, needs_snapshot=True))
+        if event_type in self._control.tables:
+            self._require_snapshot(event_type, reason)
             self.generations[event_type] += 1
             self.has_work.set()
+
+    def request_repair(self, event_type: str) -> None:
+        """Record that a table needs a snapshot that starts after now, but let the one in progress finish."""
+        self._require_snapshot(event_type, "a change lacks values, because the replica identity is not FULL")
+        self.repair_requests[event_type] += 1
 
     def invalidate_stream(self, path: str) -> None:
         """Invalidate the tables that may have rows in a stream."""
@@ -109,6 +115,13 @@ class TableTracker:
                 raise PreflightError(fatal)
             usable = {config.event_type: table for config, table in found if table and not problems[config.event_type]}
             await self._update(usable, problems)
+
+    def _require_snapshot(self, event_type: str, reason: str) -> None:
+        state = self._control.tables[event_type]
+        if not state.needs_snapshot:
+            log.info("a table needs a snapshot", extra=_fields(event_type, reason=reason))
+            self._control.set_table(event_type, replace(state, needs_snapshot=True))
+            self.has_work.set()
 
     async def _inspect(self) -> tuple[list[tuple[TableConfig, Table | None]], dict[str, list[Problem]]]:
         """Prepare the tables, and return their resulting definitions and their problems."""
@@ -157,11 +170,8 @@ class TableTracker:
                 problems.append(_LOCKED)
         if problems or statements:
             return bool(statements)
-        # Without a full identity, replication continues as well as it can, and only the snapshot has to wait.
+        # Without a full identity, replication continues, and snapshots repair the incomplete changes.
         statements = [*publication.plan_identity(table)]
-        state = self._control.tables.get(table.config.event_type)
-        if statements and state is not None and state.needs_snapshot:
-            self.invalidate(table.config.event_type, "the replica identity is not FULL")
         try:
             obstacles = await publication.execute(statements)
         except psycopg.errors.LockNotAvailable:
@@ -180,7 +190,7 @@ class TableTracker:
         # Once changes of a table are ignored, a restart must not find that the table needs no snapshot.
         await self._control.save()
         self.by_oid = {table.oid: table for table in usable.values()}
-        self.ready = {name: table for name, table in usable.items() if all(m.has_full_identity for m in table.members)}
+        self.ready = usable
 
     async def _compare(self, table: Table) -> None:
         """Store the version of a table, and invalidate it if its rows may have changed."""

@@ -13,6 +13,7 @@ from durable_streams_client.postgres.catalog import Table
 from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.control import ControlStream
 from durable_streams_client.postgres.encoding import IncompleteChangeError, RowEncoder, encode_delete
+from durable_streams_client.postgres.identity import PartialIdentities
 from durable_streams_client.postgres.pgoutput import Begin, Delete, Insert, Relation, Truncate, Update
 from durable_streams_client.postgres.row_index import RowIndex
 from durable_streams_client.postgres.source import Source
@@ -31,12 +32,14 @@ class Decoder(NamedTuple):
     Attributes:
         table: The table's definition in the catalog.
         encoder: None if the changes lack a necessary column.
-        is_exact: Whether the changes match the definition and contain the whole old row.
+        is_exact: Whether the changes match the definition.
+        partial_identities: The replica identities with which a change may not locate its old row.
     """
 
     table: Table
     encoder: RowEncoder | None
     is_exact: bool
+    partial_identities: PartialIdentities
 
 
 class DecoderCache:
@@ -48,7 +51,10 @@ class DecoderCache:
         self._decoders: dict[int, Decoder] = {}
 
     def define(self, relation: Relation) -> None:
-        """Record the form of a relation's following changes."""
+        """Record the form of a relation's following changes.
+
+        The root of a partition is announced again before it, so its next decoder knows the partition's identity.
+        """
         self._relations[relation.oid] = relation
         self._decoders.pop(relation.oid, None)
 
@@ -64,11 +70,13 @@ class DecoderCache:
         relation = self._relations[table.oid]
         needed_columns = [column for column in relation.columns if table.needs(column.name)]
         matches_catalog = needed_columns == table.columns
+        members = [self._relations[member.oid] for member in table.members if member.oid in self._relations]
+        partial_identities = PartialIdentities(table, relation, members)
         try:
             encoder = await table.build_encoder(self._source.connection, list(relation.columns))
         except ValueError:
-            return Decoder(table, None, is_exact=False)
-        return Decoder(table, encoder, is_exact=matches_catalog and relation.has_full_identity)
+            return Decoder(table, None, is_exact=False, partial_identities=partial_identities)
+        return Decoder(table, encoder, is_exact=matches_catalog, partial_identities=partial_identities)
 
 
 class TransactionAssembler:
@@ -102,6 +110,8 @@ class TransactionAssembler:
         self._change_number = 0
         self._inexact_types: set[str] = set()
         """The event types whose rows the current transaction may leave wrong."""
+        self._incomplete_types: set[str] = set()
+        """The event types of which it has changes that lack values, because a replica identity is not ``FULL``."""
 
     @property
     def is_in_transaction(self) -> bool:
@@ -145,11 +155,13 @@ class TransactionAssembler:
             self._inexact_types.add(event_type)
         if decoder.encoder is None:
             return
+        if decoder.partial_identities.hide_old_row(message):
+            self._incomplete_types.add(event_type)
         try:
             for path, data in decoder.encoder.encode_change(message, self._txid, self._status.report_skipped_row):
                 self._buffer.add(path, RowChange(data, self._commit_lsn, self._change_number))
         except IncompleteChangeError:
-            self._inexact_types.add(event_type)
+            self._incomplete_types.add(event_type)
 
     async def add_truncate(self, message: Truncate) -> None:
         """Add a delete event for each row of the truncated tables that are synced."""
@@ -167,6 +179,8 @@ class TransactionAssembler:
         while self._inexact_types:
             event_type = self._inexact_types.pop()
             self._tables.invalidate(event_type, "a change does not match the table's definition")
+        while self._incomplete_types:
+            self._tables.request_repair(self._incomplete_types.pop())
         self._txid = ""
 
     def close(self) -> None:
@@ -179,7 +193,7 @@ class TransactionAssembler:
         is_known = any(member.oid == partition.oid for member in root.members)
         # A partition that was found empty after this change has been truncated, which is not published.
         may_be_truncated = self._commit_lsn < self._control.tables[event_type].partitions_lsn
-        if may_be_truncated or not is_known or not partition.has_full_identity:
+        if may_be_truncated or not is_known:
             self._inexact_types.add(event_type)
 
     async def _delete_all_rows(self, event_type: str) -> None:

@@ -83,12 +83,8 @@ async def repair(client: Client, config: SyncConfig, event_types: Collection[str
                 await control.save()
                 break
 
-    def is_repaired() -> bool:
-        is_pending = any(state.needs_snapshot for name, state in control.tables.items() if name in event_types)
-        return not control.repairs and not is_pending
-
     async with _open_control(client, config) as control:
-        if not await _wait_for_connector(config, control, is_repaired):
+        if not await _wait_for_connector(config, control, lambda: control.repairs.isdisjoint(event_types)):
             raise PostgresSyncError("no connector is active; the next one that starts will perform the repair")
 
 

@@ -37,9 +37,12 @@ MESSAGES = {
     "commit": (b"C\0" + struct.pack("!QQq", 7, 9, 0), Commit(7, 9, 946_684_800)),
     "relation": (
         b"R" + PACKED_OID + b"app\0t\0d\0\2\1id\0" + struct.pack("!Ii", 23, -1) + b"\0b\0" + struct.pack("!Ii", OID, 9),
-        Relation(OID, "app", "t", (Column("id", 23), Column("b", OID)), has_full_identity=False),
+        Relation(OID, "app", "t", (Column("id", 23), Column("b", OID)), identity=frozenset({"id"})),
     ),
-    "relation with a full identity": (b"R" + PACKED_OID + b"app\0t\0f\0\0", Relation(OID, "app", "t", (), True)),
+    "relation with a full identity": (
+        b"R" + PACKED_OID + b"app\0t\0f\0\1\1b\0" + struct.pack("!Ii", 23, -1),
+        Relation(OID, "app", "t", (Column("b", 23),), identity=frozenset({"b"})),
+    ),
     "insert": (b"I" + PACKED_OID + b"N" + tuple_data("", None, "é😀"), Insert(OID, ["", None, "é😀"])),
     "update": (b"U" + PACKED_OID + b"N" + tuple_data("1", UNCHANGED), Update(OID, None, ["1", UNCHANGED])),
     "update takes unchanged values from the old row": (
