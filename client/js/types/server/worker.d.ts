@@ -34,7 +34,8 @@ export type SubscriptionOptions = {
  * @param {import("./cluster.js").Cluster} cluster
  * @param {string} id
  * @param {SubscriptionOptions} options
- * @throws {ClusterError} An option is invalid, a scope is missing, or the subscription exists with other options.
+ * @throws {ClusterError} An option is invalid, a scope is missing, the subscription exists with other options, or it is
+ *   suspended and the caller may not resume it.
  */
 export declare function createSubscription(cluster: import("./cluster.js").Cluster, id: string, options: SubscriptionOptions): Promise<void>;
 /**
