@@ -23,7 +23,7 @@ def has_ended_by_ctrl_c() -> bool:
 
 
 def flush_at_exit() -> None:
-    """Flush on all loops concurrently, unless Ctrl-C has ended the program. Another Ctrl-C ends the wait for good."""
+    """Flush on all loops concurrently, unless Ctrl-C has ended the program. Ctrl-C during the wait ends it."""
     if has_ended_by_ctrl_c():
         return
     flushes = []

@@ -93,7 +93,7 @@ class RecordQueue:
 
     def _try_put(self, entry: list[Record]) -> bool:
         cost = sum(map(_cost, entry))
-        if self._closed or not self._sink.has_room(self._queued_bytes + cost):
+        if self._closed or not self._sink.has_space(self._queued_bytes + cost):
             return False
         self._queued_bytes += cost
         self._entries.append(entry)
@@ -109,7 +109,7 @@ class RecordQueue:
         """Add records as space becomes free. The caller's thread may clear ``waiting`` at any time."""
         self._drain()
         for record in waiting.copy():
-            while await self._sink.wait_for_room(_cost(record)):
+            while await self._sink.wait_for_space(_cost(record)):
                 self._drain()
             if not waiting:
                 return

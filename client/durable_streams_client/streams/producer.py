@@ -489,12 +489,12 @@ class Producer:
     def _open_sink(self, before_close: Callable[[], None]) -> RecordSink:
         """Return the interface for a queue of records, which ``before_close`` must drain."""
         self._before_close = before_close
-        return RecordSink(self._has_room, self._wait_for_room, self._add_queued)
+        return RecordSink(self._has_space, self._wait_for_space, self._add_queued)
 
-    def _has_room(self, cost: int) -> bool:
+    def _has_space(self, cost: int) -> bool:
         return self._failure is None and self._buffered_bytes + cost <= self._config.buffered_bytes
 
-    async def _wait_for_room(self, cost: int) -> bool:
+    async def _wait_for_space(self, cost: int) -> bool:
         if self._must_wait_for_buffer(cost):
             await self._wait_for_buffer(cost)
             return True

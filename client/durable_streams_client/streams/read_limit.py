@@ -9,7 +9,7 @@ from durable_streams_client.types import PrefixEvent, PrefixListed, StreamData, 
 LASTING_LIMITS = ("live_reads", "unauthenticated_reads")
 """The limits that one prefix can fill for as long as its streams are open."""
 MAX_WAIT_S = 55
-"""It outlasts the reads of a dead connection, which a server counts for up to 52 s after the client has reconnected."""
+"""The longest wait for a refused read. A server counts the reads of a dead connection for up to 52 s."""
 
 
 class ReadLimitMonitor:
