@@ -255,6 +255,7 @@ for (const status of [401, 403, 404]) {
 
 scenario("a disconnected page leaves its answer running", SYNCED_VARIANTS, async (tabs) => {
   const page = tabs.synced();
+  await eventually(() => assert.equal(page.connection, "connected"));
   const sent = page.send("text hangs 0");
   page.disconnect();
   await sent;
