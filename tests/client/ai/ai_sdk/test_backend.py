@@ -193,7 +193,7 @@ async def test_model_sees_result_for_abandoned_tool_call(server: Server, chunks:
 async def test_result_belongs_to_last_call_with_reused_id(server: Server) -> None:
     def step(output: str) -> list[Any]:
         result = {"type": "tool-output-available", "toolCallId": "call", "output": output}
-        return [{"type": "start-step"}, TOOL_CALL, result]
+        return [{"type": "start-step"}, TOOL_CALL, result, {"type": "finish-step"}]
 
     async with open_chat(server) as chat:
         _, answer = await chat.complete([user("a")], *step("first"), *step("second"))

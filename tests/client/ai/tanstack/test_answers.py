@@ -14,6 +14,7 @@ from durable_streams_client.ai.tanstack.events import COMPACTED
 from durable_streams_client.errors import StreamNotFoundError
 from tests.client.ai.apps import FakeResponse
 from tests.client.ai.tanstack.test_backend import (
+    END_EVENT,
     START_EVENTS,
     USER_MESSAGE,
     Chat,
@@ -55,7 +56,7 @@ async def test_live_reader_gets_drafts_and_shutdown_trims_them(server: Server) -
     async with new_chat(server) as chat:
         async with chat.sessions:
             reply = await chat.start([USER_MESSAGE], source := FakeResponse(), runId="r")
-            source.emit(*START_EVENTS, *[DRAFT_EVENT] * 100, text_delta("done"), None)
+            source.emit(*START_EVENTS, *[DRAFT_EVENT] * 100, text_delta("done"), END_EVENT, None)
             events = chat.stream.consume(reply["offset"]).iter_json()
             assert (await read_until(events, "RUN_FINISHED")).count(DRAFT_EVENT) == 100
             assert (await anext(events))["name"] == COMPACTED
@@ -69,7 +70,7 @@ async def test_history_has_activity_after_compaction(server: Server, monkeypatch
     monkeypatch.setattr(log, "TRIM_DELAY_S", 0)
     versions = [{"type": "ACTIVITY_SNAPSHOT", "messageId": "x", "content": {DRAFT: step}} for step in range(10)]
     async with new_chat(server) as chat:
-        await complete_answer(chat, [*START_EVENTS, *versions])
+        await complete_answer(chat, [*START_EVENTS, *versions, END_EVENT])
         history = await chat.history()
         assert history["events"][:4] == [*START_EVENTS, versions[0], versions[-1]]
         assert await chat.events(history["offset"]) == []
@@ -147,7 +148,7 @@ async def test_on_finish_receives_stored_answer(server: Server, status: str) -> 
                 await chat.start([question("next")])
             elif status == "deleted":
                 await sessions.delete_chat(chat.id, tenant=chat.id)
-            source.emit(text_delta("cause"), RuntimeError("broken") if status == "failed" else None)
+            source.emit(text_delta("cause"), RuntimeError("broken") if status == "failed" else END_EVENT, None)
         expected = (await chat.messages())[1:2], reply["responseId"], status
         received = [(context.messages, context.response_id, context.status) for context in calls]
         assert received == ([] if status == "deleted" else [expected])

@@ -30,6 +30,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)
 
 RUN = {"threadId": "t", "runId": "r"}
 START_EVENTS = ({"type": "RUN_STARTED", **RUN}, {"type": "TEXT_MESSAGE_START", "messageId": "a", "role": "assistant"})
+END_EVENT = {"type": "RUN_FINISHED", **RUN}
 
 
 def text_delta(text: str) -> dict[str, Any]:
@@ -83,8 +84,13 @@ class Chat:
         return json.loads(bytes(response.body))
 
     async def respond(self, messages: list[Any], *events: Any, **fields: Any) -> None:
+        """Store an answer. If the events leave their run open, end it."""
         source = FakeResponse()
-        source.emit(*events, None)
+        source.emit(*events)
+        types = [event.get("type") for event in events if isinstance(event, dict)]
+        if "RUN_STARTED" in types and "RUN_FINISHED" not in types:
+            source.emit(END_EVENT)
+        source.emit(None)
         reply = await self.start(messages, source, **fields)
         await read_until(self.stream.consume(reply["offset"]).iter_json(), "CUSTOM")
 
@@ -140,7 +146,7 @@ async def test_history_ends_before_response_in_flight(server: Server) -> None:
         assert reply["messages"] == [USER_MESSAGE]
         assert reply == {**await chat.history(), "previousResponseId": ""}
 
-        source.emit(text_delta("cause"), None)
+        source.emit(text_delta("cause"), END_EVENT, None)
         await read_until(events, "RUN_FINISHED")
         history = await chat.history()
         assert history["messages"][1]["parts"] == [{"type": "text", "content": "because"}]
