@@ -10,7 +10,8 @@ export type Login = string | {
 export type ChatOptions = {
     cluster: Cluster;
     /**
-     * Returns who has sent a request.
+     * Returns who has sent a request. It is called
+     * again every five seconds while the request streams another member's answer.
      */
     authenticate: (request: Request) => Login | Promise<Login>;
     /**
@@ -119,7 +120,8 @@ export type RouteTable = {
  * The options of every chat handler.
  * @typedef {object} ChatOptions
  * @property {Cluster} cluster
- * @property {(request: Request) => Login | Promise<Login>} authenticate Returns who has sent a request.
+ * @property {(request: Request) => Login | Promise<Login>} authenticate Returns who has sent a request. It is called
+ *   again every five seconds while the request streams another member's answer.
  * @property {(promise: Promise<unknown>) => void} [waitUntil] Receives the work that outlasts an HTTP response, such
  *   as an answer whose page has disconnected. Pass `after` from `next/server`, or your host's `waitUntil`.
  * @property {string[]} [clientTools] The names of the tools whose results a page may supply.
@@ -205,6 +207,11 @@ export declare class ChatBackend {
     watchShutdown(): () => boolean;
     /** Throw a `RequestError` if a shutdown has begun. */
     requireOpen(): void;
+    /**
+     * Return whether a request still has the login with which it has arrived.
+     * @param {UserContext} context
+     */
+    hasSameLogin({ request, tenant, user }: UserContext): Promise<boolean>;
     /**
      * Serve a long poll.
      * @param {UserContext | ChatContext} context
