@@ -7,6 +7,7 @@ export { syncChatList } from "./chat-list.js";
 export { directFetch } from "./direct-fetch.js";
 
 /** @import { AbstractChat, ChatInit, ChatStatus, HttpChatTransportInitOptions, UIMessage } from "ai" */
+/** @import { Callbacks } from "./ai-sdk/synchronizer.js" */
 
 /** @typedef {import("./chat-list.js").ChatSummary} ChatSummary */
 
@@ -27,6 +28,8 @@ export { directFetch } from "./direct-fetch.js";
  * @property {string} [shareId] Makes the chat a read-only view of a shared chat. It then ignores `id`, `onToolCall` and
  *   `sendAutomaticallyWhen`.
  * @property {(error: Error) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
+ * @property {boolean} [keepWaiting] Lets a question wait for another member's answer after a disconnect. `fetch` must
+ *   then refuse requests after a logout, as in `useKeptChat`.
  */
 
 /**
@@ -93,12 +96,14 @@ function createSubclassInstance(Chat, options) {
         super.setStatus({ status: "error", error });
         onError?.(error);
       };
-      this.#synchronizer = new Synchronizer(this, routes, {
+      /** @type {Callbacks} */
+      const callbacks = {
         showError,
         onRetry,
         isStepComplete: async (messages) => Boolean(await sendAutomaticallyWhen?.({ messages })),
         runTool: async (toolCall) => onToolCall?.({ toolCall }),
-      });
+      };
+      this.#synchronizer = new Synchronizer(this, routes, callbacks, options);
 
       // The base class defines these methods as fields, so an override cannot reach them through `super`.
       const { sendMessage, regenerate, addToolApprovalResponse, stop } = /** @type {AbstractChat<UIMessage>} */ (this);

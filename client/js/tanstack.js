@@ -26,20 +26,22 @@ const PAGING_TEXT = 'chatConnection loads the history itself; remove the option 
 
 /**
  * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.
- * @param {Partial<import("./durable-streams.js").Options> & {api: string, shareId?: string}} options `api` is the
- *   backend's URL for the chat, without a query. With `shareId`, it is the handler's URL, and the page is a read-only
- *   view of that shared chat. The other options are those of `connect`. `fetch` and `credentials` also apply to the
- *   backend. Without `url`, the page reads through `createChatHandler`.
+ * @param {Partial<import("./durable-streams.js").Options> & {api: string, shareId?: string, keepWaiting?: boolean}}
+ *   options `api` is the backend's URL for the chat, without a query. With `shareId`, it is the handler's URL, and the
+ *   page is a read-only view of that shared chat. `keepWaiting` lets a question wait for another member's answer after
+ *   an unmount. `fetch` must then refuse requests after a logout, as in `useKeptChat`. The other options are those of
+ *   `connect`. `fetch` and `credentials` also apply to the backend. Without `url`, the page reads through
+ *   `createChatHandler`.
  * @returns {ChatConnection}
  */
-export function chatConnection({ api, shareId, ...options }) {
+export function chatConnection({ api, shareId, keepWaiting, ...options }) {
   const backend = shareId === undefined ? new Backend(api, options) : new SharedBackend(api, shareId, options);
-  const session = new Session(backend);
+  const session = new Session(backend, { keepWaiting });
   let isPaged = false;
   return {
     subscribe: (signal = new AbortController().signal) => session.subscribe(signal),
-    // A stop does not abort the request, because it needs the response ID in the reply. Neither does the end of the
-    // subscription, which would lose a question that waits for another member's answer.
+    // A stop does not abort the request, because it needs the response ID in the reply. The session itself decides
+    // whether a request outlasts the subscription.
     async send(messages, data, _signal, run) {
       if (isPaged) throw new TypeError(PAGING_TEXT);
       await session.send(messages, data, run);

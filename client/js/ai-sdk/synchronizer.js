@@ -74,6 +74,7 @@ export class Synchronizer {
   #chat;
   #routes;
   #callbacks;
+  #keepsWaiting;
   #conversation;
   #connection = new ConnectionStatus();
   #stop = new PendingStop();
@@ -101,11 +102,13 @@ export class Synchronizer {
    * @param {AbstractChat<UIMessage>} chat
    * @param {ChatRoutes} routes
    * @param {Callbacks} callbacks
+   * @param {{keepWaiting?: boolean}} options
    */
-  constructor(chat, routes, callbacks) {
+  constructor(chat, routes, callbacks, { keepWaiting = false }) {
     this.#chat = chat;
     this.#routes = routes;
     this.#callbacks = callbacks;
+    this.#keepsWaiting = keepWaiting;
     this.#conversation = new Conversation(chat.messages);
   }
 
@@ -310,14 +313,11 @@ export class Synchronizer {
     if (!isFirstLoad) this.#step?.controller.abort();
   }
 
-  /**
-   * Fail the request of a disconnected chat unless it can be sent at once. Later, another user may have logged in.
-   * A question keeps waiting for another member's answer, because `useKeptChat` must send it from a hidden chat.
-   */
+  /** Fail the request of a disconnected chat unless it can be sent at once. Later, another user may have logged in. */
   #failAbandonedRequest() {
     const request = this.#request;
     if (!request || request.isInFlight || !this.#connection.isReleased) return;
-    if (request.wait || isStreaming(this.#conversation.foreignAnswer)) return;
+    if (this.#keepsWaiting && (request.wait || isStreaming(this.#conversation.foreignAnswer))) return;
     const isBlocked = this.#step?.state === "sending" || this.#step?.state === "stopping";
     if (!isBlocked && !request.wasQueued && this.#chooseState() === "sending") return;
     this.#failRequest(request, createFailure("disconnected"));

@@ -58,6 +58,7 @@ const STEP_ENDED_TEXT = "the chat is not waiting for these tool results or appro
 
 export class Session {
   #backend;
+  #keepsWaiting;
   #client = new ClientState();
   #display = new DisplayLog();
   #reading = new AbortController();
@@ -91,9 +92,13 @@ export class Session {
   #answeredId = "";
   #stoppedAtMs = 0;
 
-  /** @param {Backend} backend */
-  constructor(backend) {
+  /**
+   * @param {Backend} backend
+   * @param {{keepWaiting?: boolean}} options
+   */
+  constructor(backend, { keepWaiting = false }) {
     this.#backend = backend;
+    this.#keepsWaiting = keepWaiting;
   }
 
   /** @param {{error?: Error, isLoading?: boolean}} chat */
@@ -289,10 +294,9 @@ export class Session {
     }
     // Without this load, the request would upload the turns that other pages have added.
     if (this.#backend.cachedResponseId !== view.responseId) await this.#tryLoadHistory();
-    // Another user may have logged in since the page has unsubscribed. A question keeps waiting for another member's
-    // answer, because `useKeptChat` must send it from a hidden chat.
-    const followsMember = canWait && (awaitedResponseId || this.#foreignStep);
-    if (this.#subscription?.aborted && !followsMember) {
+    // Another user may have logged in since the page has unsubscribed.
+    const outlastsPage = this.#keepsWaiting && canWait && (awaitedResponseId || this.#foreignStep);
+    if (this.#subscription?.aborted && !outlastsPage) {
       return { state: "withheld", error: new NotSentError(UNSUBSCRIBED_TEXT) };
     }
     try {
@@ -324,11 +328,16 @@ export class Session {
    */
   async #postAfterWait(messages, data, run, proof, wait) {
     wait.start(messages);
+    const subscription = this.#keepsWaiting ? undefined : this.#subscription;
+    const { signal, release } = combineSignals(wait.signal, subscription);
     let responseId;
     try {
-      responseId = await waitForAnswer(this.#backend, wait.signal);
+      responseId = await waitForAnswer(this.#backend, signal);
     } catch (error) {
+      if (subscription?.aborted) return { state: "withheld", error: new NotSentError(UNSUBSCRIBED_TEXT) };
       return { state: "withheld", error: wait.signal.aborted ? new NotSentError() : error };
+    } finally {
+      release();
     }
     const outcome = await this.#post(messages, data, run, proof, wait, responseId);
     if (outcome.state !== "retryable") return outcome;

@@ -588,6 +588,34 @@ class MemberPage extends Page {
   }
 }
 
+test("does not send a question after a disconnect during its wait for another member", async () => {
+  const page = await new MemberPage().follow();
+  await page.ask();
+  const texts = textsOf(page.chat.messages);
+  page.disconnect();
+  await assertUnsent(page, texts);
+});
+
+test("does not start to wait for another member after a disconnect", async () => {
+  const page = await new MemberPage().follow();
+  page.chat.sendMessage({ text: "two" });
+  await advance();
+  const texts = textsOf(page.chat.messages);
+  page.disconnect();
+  await page.refuse();
+  await assertUnsent(page, texts);
+});
+
+test("sends a question that waits for another member after a disconnect, with keepWaiting", async () => {
+  const page = await new MemberPage({ keepWaiting: true }).follow();
+  await page.ask();
+  page.disconnect();
+  await advance();
+  await page.show("finished");
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual(textsOf(body.messages), ["two"]);
+});
+
 test("follows another member's answer, but neither executes nor continues it", async () => {
   const onToolCall = mock.fn();
   const page = await new MemberPage({ onToolCall, sendAutomaticallyWhen: () => true }).follow();

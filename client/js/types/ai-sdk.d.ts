@@ -18,6 +18,11 @@ export type SyncOptions = {
      * Receives each failure that is being retried. By default, it is logged.
      */
     onRetry?: (error: Error) => void;
+    /**
+     * Lets a question wait for another member's answer after a disconnect. `fetch` must
+     * then refuse requests after a logout, as in `useKeptChat`.
+     */
+    keepWaiting?: boolean;
 };
 export type Connectable = {
     /**
@@ -28,6 +33,7 @@ export type Connectable = {
     connect: (onChange?: (state: ConnectionState) => void) => () => void;
 };
 /** @import { AbstractChat, ChatInit, ChatStatus, HttpChatTransportInitOptions, UIMessage } from "ai" */
+/** @import { Callbacks } from "./ai-sdk/synchronizer.js" */
 /** @typedef {import("./chat-list.js").ChatSummary} ChatSummary */
 /**
  * The state of a chat's connection. It is `loading` until the history has arrived, and `reconnecting` after a later
@@ -44,6 +50,8 @@ export type Connectable = {
  * @property {string} [shareId] Makes the chat a read-only view of a shared chat. It then ignores `id`, `onToolCall` and
  *   `sendAutomaticallyWhen`.
  * @property {(error: Error) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
+ * @property {boolean} [keepWaiting] Lets a question wait for another member's answer after a disconnect. `fetch` must
+ *   then refuse requests after a logout, as in `useKeptChat`.
  */
 /**
  * The method that `createChat` adds to a `Chat`.

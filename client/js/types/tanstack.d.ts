@@ -50,13 +50,16 @@ export type ChatConnection = {
  */
 /**
  * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.
- * @param {Partial<import("./durable-streams.js").Options> & {api: string, shareId?: string}} options `api` is the
- *   backend's URL for the chat, without a query. With `shareId`, it is the handler's URL, and the page is a read-only
- *   view of that shared chat. The other options are those of `connect`. `fetch` and `credentials` also apply to the
- *   backend. Without `url`, the page reads through `createChatHandler`.
+ * @param {Partial<import("./durable-streams.js").Options> & {api: string, shareId?: string, keepWaiting?: boolean}}
+ *   options `api` is the backend's URL for the chat, without a query. With `shareId`, it is the handler's URL, and the
+ *   page is a read-only view of that shared chat. `keepWaiting` lets a question wait for another member's answer after
+ *   an unmount. `fetch` must then refuse requests after a logout, as in `useKeptChat`. The other options are those of
+ *   `connect`. `fetch` and `credentials` also apply to the backend. Without `url`, the page reads through
+ *   `createChatHandler`.
  * @returns {ChatConnection}
  */
-export declare function chatConnection({ api, shareId, ...options }: Partial<import("./durable-streams.js").Options> & {
+export declare function chatConnection({ api, shareId, keepWaiting, ...options }: Partial<import("./durable-streams.js").Options> & {
     api: string;
     shareId?: string;
+    keepWaiting?: boolean;
 }): ChatConnection;

@@ -778,11 +778,17 @@ test("an unsent question keeps its error after its user's approval, and goes wit
   await waitForText([ann, bob], ["server_approval", "An answer", "my text", "text", "An answer"]);
 });
 
-test("a waiting question is sent after its page has unsubscribed", async (t) => {
-  const { ann, bob, release } = await openWaitingTeam(t, "text");
+test("a waiting question stays unsent after its page has unsubscribed", async (t) => {
+  const { app, ann, bob, statuses, sent, release } = await openWaitingTeam(t, "text");
   bob.unsubscribe();
   release();
-  await waitForText([ann], ["text", "An answer", "my text", "An answer"]);
+  await sent;
+  assert.deepEqual(statuses, [423]);
+  await waitForText([ann], ["text", "An answer"]);
+  const next = app.createPage({ connection: bob.keptConnection });
+  await eventually(() => assert.match(next.currentError()?.message ?? "", /you had left the chat/));
+  next.subscribe();
+  await waitForText([next], ["text", "An answer", "my text"]);
 });
 
 test("a waiting question does not cancel the approval of an answer that has overtaken it", async (t) => {
