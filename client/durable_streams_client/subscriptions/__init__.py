@@ -3,8 +3,13 @@
 - ``subscription``: ``Subscription``, the handle.
 - ``claim``: ``Claim``, a lease on pending work.
 - ``worker``: ``Worker``, which claims work and passes it to the application.
-- ``owner_rotation``: gives the owners of a worker's subscriptions their turns.
-- ``scheduler``: gives the streams of a claim their turns.
+- ``candidates``: finds the subscriptions that have work.
+- ``held_claims``: acquires and releases a worker's claims.
+- ``claim_pool``: serves several claims at once, for ``Worker.run``.
+- ``slots``: gives a worker's slots to its subscriptions.
+- ``owner_rotation``: orders the subscriptions by their owners' turns.
+- ``scheduler``: orders the streams of a claim.
+- ``turns``: calls the handler for the streams of a claim.
 - ``lease_keeper``: sends a worker's heartbeats and acknowledgements.
 - ``attempts``: ``RetryPolicy`` and ``WorkItem``; counts the attempts to process a message.
 - ``dead_letters``: writes and replays dead-letter streams.

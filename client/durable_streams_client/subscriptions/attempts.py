@@ -2,6 +2,20 @@
 
 The worker stores a checkpoint before each attempt, which also acknowledges the previous message. If the message kills
 the process, the next worker finds the attempt still running, and counts it as a failure.
+
+A crash counts against every message in flight, so it proves nothing about one of them. A message is therefore
+dead-lettered for a crash only if it ran alone. With ``T = max(2, max_attempts - 1)``:
+
+=============  ======================  =====================
+Last failure   Failures                Next step
+=============  ======================  =====================
+A lost worker  fewer than ``T``        An ordinary attempt
+A lost worker  ``T``                   An attempt, alone
+A lost worker  more than ``T``         The dead letter
+Any other      ``max_attempts``        The dead letter
+=============  ======================  =====================
+
+Only the loss of an attempt that ran alone raises the count beyond ``T``.
 """
 
 import asyncio
@@ -92,14 +106,28 @@ class StreamAttempts:
         """The current append, with one body per message."""
         self._offset = lease.remaining[path].offset
         self._checkpoint = lease.remaining[path].checkpoint
+        self._isolation_failures = max(2, policy.max_attempts - 1)
         if self._checkpoint.running:
-            failures = self._checkpoint.failures + 1
+            failures = self._checkpoint.failures
+            if self.must_run_alone or failures < self._isolation_failures:
+                failures += 1
             self._record(replace(self._checkpoint, running=False, failures=failures, error=WORKER_LOST))
 
     @property
-    def suspicion(self) -> int:
-        """The next message's failures if a worker was lost during its last attempt, and otherwise 0."""
-        return self._checkpoint.failures if self._checkpoint.error == WORKER_LOST else 0
+    def was_lost(self) -> bool:
+        """Whether a worker was lost during the next message's last attempt."""
+        return self._checkpoint.error == WORKER_LOST
+
+    @property
+    def must_run_alone(self) -> bool:
+        """Whether the next attempt decides if the message kills its worker, so that no other may run beside it."""
+        return self.was_lost and self._checkpoint.failures == self._isolation_failures
+
+    @property
+    def _is_exhausted(self) -> bool:
+        if self.was_lost:
+            return self._checkpoint.failures > self._isolation_failures
+        return self._checkpoint.failures >= self._policy.max_attempts
 
     @property
     def is_current(self) -> bool:
@@ -121,7 +149,7 @@ class StreamAttempts:
             work = WorkItem(ref.subscription, self.path, message, ref.generation, index, failures + 1)
             if not message.bodies:  # An operator has skipped the append's last message.
                 self.succeed()
-            elif failures >= self._policy.max_attempts and self.suspicion != 1:  # One crash may have another cause.
+            elif self._is_exhausted:
                 await self._dead_letter(work)
             elif await self._store_start():
                 return work

@@ -253,7 +253,13 @@ class SubscriptionLeaseKeeper:
             await asyncio.sleep(wait_s)
             self.is_stalled = loop_time() - due_s > interval_s
             # Retry a failure early: the next attempt may reach another node.
-            wait_s = interval_s if await self._heartbeat(interval_s) else interval_s / 10
+            wait_s = interval_s if await self._heartbeat(self._find_heartbeat_timeout_s()) else interval_s / 10
+
+    def _find_heartbeat_timeout_s(self) -> float:
+        """Return a timeout that ends with the lease. The handlers must stop before another worker starts them."""
+        interval_s = self._lease_s / HEARTBEATS_PER_LEASE
+        remaining_s = self._renewed_s + self._lease_s - loop_time()
+        return remaining_s if 0 < remaining_s < interval_s else interval_s
 
     async def _heartbeat(self, timeout_s: float) -> bool:
         """Send one heartbeat, and return whether the server responded."""

@@ -38,7 +38,10 @@ from durable_streams_client.errors import (
 from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
-from durable_streams_client.subscriptions.scheduler import Handler, StreamScheduler
+from durable_streams_client.subscriptions.owner_rotation import OwnerRotation
+from durable_streams_client.subscriptions.scheduler import StreamScheduler
+from durable_streams_client.subscriptions.slots import SlotAllocator
+from durable_streams_client.subscriptions.turns import Handler
 from durable_streams_client.transport.http.default_cas import default_ssl_context
 from durable_streams_client.transport.http.subscriptions import decode_base64url, decode_grant, decode_jwks
 from durable_streams_client.transport.session import HasSession
@@ -118,9 +121,12 @@ class Wake:
             DurableStreamError: The lease was lost, or a request failed. Respond with 503. The cluster sends the
                 unacknowledged work again.
         """
+        slots = SlotAllocator(concurrency, OwnerRotation(client.session))
         lease = SubscriptionLeaseKeeper(client.session, self._decode_grant(lease_s), {})
         try:
-            await StreamScheduler(client.session, lease, retry or RetryPolicy(), _stop).run(handler, concurrency)
+            scheduler = StreamScheduler(client.session, self.subscription, lease, retry or RetryPolicy())
+            async with slots.admit(scheduler, handler, _stop) as runner:
+                await runner.run()
         except BaseException:
             with contextlib.suppress(DurableStreamError):  # The lease then expires.
                 await lease.finish()

@@ -17,6 +17,7 @@ from durable_streams_client import Client, RetryPolicy, Worker, WorkItem, sync, 
 from durable_streams_client.errors import PermissionDeniedError, QuotaExceededError, StreamNotFoundError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import StreamAttempts
+from durable_streams_client.subscriptions.held_claims import HeldClaims
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
 from durable_streams_client.subscriptions.webhooks import Wake, WebhookReceiver, WebhookVerificationError
 from tests.support.fake_webhook import Delivery, response, running_webhook_server
@@ -197,7 +198,7 @@ async def trim(stream: Stream, client: Client) -> None:
 
 
 STAGES: dict[str, list[tuple[type, str]]] = {
-    "claim": [(Worker, "_claim"), (Wake, "run")],
+    "claim": [(HeldClaims, "_claim"), (Wake, "run")],
     "read": [(SubscriptionLeaseKeeper, "read")],
     "start": [(StreamAttempts, "_store_start")],
     "finish": [(SubscriptionLeaseKeeper, "finish")],
@@ -443,7 +444,7 @@ async def test_owner_of_many_subscriptions_gets_one_turn(secured_server: Server,
             async for work in worker:
                 await handle(work)
         else:
-            await worker.run(handle)
+            await worker.run(handle, concurrency=1)  # Further slots would serve Eve while Bob's job is created.
 
     async with (
         connect(secured_server, "backend", "all:users/") as backend,
