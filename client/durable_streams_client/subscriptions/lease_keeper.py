@@ -27,6 +27,8 @@ from durable_streams_client.types import NOW, Offset, Page, PendingStream, Strea
 ACK_TIMEOUT_S = 2.0
 """The time limit of an acknowledgement with offsets, which needs the shards of all their streams."""
 HEARTBEATS_PER_LEASE = 3
+HEARTBEAT_RETRIES_PER_LEASE = 30
+"""A failed heartbeat is retried early, because the next attempt may reach another node."""
 UNREADABLE_BACKOFF_MS = 60_000
 """The backoff of a stream whose next append is lost, or is in a bucket that is unavailable."""
 
@@ -252,8 +254,8 @@ class SubscriptionLeaseKeeper:
             due_s = loop_time() + wait_s
             await asyncio.sleep(wait_s)
             self.is_stalled = loop_time() - due_s > interval_s
-            # Retry a failure early: the next attempt may reach another node.
-            wait_s = interval_s if await self._heartbeat(self._find_heartbeat_timeout_s()) else interval_s / 10
+            has_responded = await self._heartbeat(self._find_heartbeat_timeout_s())
+            wait_s = interval_s if has_responded else self._lease_s / HEARTBEAT_RETRIES_PER_LEASE
 
     def _find_heartbeat_timeout_s(self) -> float:
         """Return a timeout that ends with the lease. The handlers must stop before another worker starts them."""
@@ -274,8 +276,9 @@ class SubscriptionLeaseKeeper:
                 error,
                 extra={"fields": {"subscription": self.ref.subscription}},
             )
-            if loop_time() - self._renewed_s >= self._lease_s:
-                self.lost.set()  # The lease has expired, even though no server could confirm it.
+            retry_at_s = loop_time() + self._lease_s / HEARTBEAT_RETRIES_PER_LEASE
+            if retry_at_s >= self._renewed_s + self._lease_s:
+                self.lost.set()  # The lease expires before a retry, even though no server could confirm it.
                 self.stop_heartbeats()
             return False
         return True
