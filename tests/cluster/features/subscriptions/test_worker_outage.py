@@ -11,7 +11,7 @@ import pytest
 
 from durable_streams_client import RetryPolicy, Worker, WorkItem
 from durable_streams_client.errors import ClaimedError, NoWorkError, UnavailableError, WorkLostError
-from durable_streams_client.subscriptions.scheduler import Handler
+from durable_streams_client.subscriptions.turns import Handler
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.types import (
     NOW,
@@ -234,7 +234,7 @@ async def test_wake_follows_backoff_across_restart(shard: int) -> None:
         assert (await cluster.claim())["streams"][0]["checkpoint"]["failures"] == 1
 
 
-@pytest.mark.parametrize(("max_attempts", "crashes"), [(1, 2), (3, 3)])
+@pytest.mark.parametrize(("max_attempts", "crashes"), [(1, 3), (3, 3)])
 async def test_dead_letters_message_that_kills_workers_but_not_its_neighbor(max_attempts: int, crashes: int) -> None:
     async with running_cluster() as cluster:
         await subscribe(cluster)
