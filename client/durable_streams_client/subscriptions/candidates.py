@@ -112,7 +112,8 @@ class Candidates:
                 self.add(name)
 
     async def _read_subscription(self) -> None:
-        info = await self._session.transport.subscriptions.get(self.only_subscription, self._session.timeout())
+        subscriptions = self._session.transport.subscriptions
+        info = await subscriptions.get(self.only_subscription, self._session.timeout(), is_brief=True)
         if info.wake_stream is None:
             raise ValueError(f"cannot claim work from {self.only_subscription!r}: it is a webhook subscription")
         self._wake_stream = self._wake_stream or info.wake_stream
@@ -147,6 +148,6 @@ class Candidates:
             self.add(self.only_subscription)
             return
         with contextlib.suppress(SubscriptionError):  # Other servers cannot list subscriptions; they repeat events.
-            for info in await self._session.transport.subscriptions.list_all(self._session.timeout()):
+            for info in await self._session.transport.subscriptions.list_all(self._session.timeout(), is_brief=True):
                 if info.wake_stream == self._wake_stream and info.pending:
                     self.add(info.id)

@@ -37,7 +37,7 @@ class OwnerRotation:
             return
         timeout_s = min(LISTING_TIMEOUT_S, self._session.timeout())
         with contextlib.suppress(DurableStreamError):  # Other servers cannot list subscriptions. The work continues.
-            listing = await self._session.transport.subscriptions.list_all(timeout_s)
+            listing = await self._session.transport.subscriptions.list_all(timeout_s, is_brief=True)
             self._owners = {info.id: info.owner for info in listing}
             owners = set(self._owners.values())
             self._turns_by_owner = {owner: turn for owner, turn in self._turns_by_owner.items() if owner in owners}

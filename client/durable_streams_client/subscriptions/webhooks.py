@@ -210,7 +210,7 @@ class WebhookReceiver:
             return False
         session = self._key_source.session
         try:
-            info = await session.transport.subscriptions.get(short_id, session.timeout())
+            info = await session.transport.subscriptions.get(short_id, session.timeout(), is_brief=True)
         except (PermissionDeniedError, SubscriptionNotFoundError):
             return False
         self._subscriptions.add(info.id)

@@ -56,12 +56,12 @@ class SubscriptionTransport(Protocol):
         """Create a subscription or confirm that it exists."""
         ...
 
-    async def get(self, name: str, timeout_s: float) -> SubscriptionInfo:
-        """Return a subscription with its streams."""
+    async def get(self, name: str, timeout_s: float, *, is_brief: bool = False) -> SubscriptionInfo:
+        """Return a subscription. ``is_brief`` lets the server omit its streams and its backlog."""
         ...
 
-    async def list_all(self, timeout_s: float) -> list[SubscriptionInfo]:
-        """Return the subscriptions that the caller may read, sorted by name."""
+    async def list_all(self, timeout_s: float, *, is_brief: bool = False) -> list[SubscriptionInfo]:
+        """Return the subscriptions that the caller may read, sorted by name. ``is_brief`` is as for ``get``."""
         ...
 
     async def delete(self, name: str, timeout_s: float) -> None:

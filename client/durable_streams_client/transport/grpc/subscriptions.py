@@ -52,15 +52,15 @@ class GrpcSubscriptions:
         response: pb.CreateSubscriptionResponse = await self._call("CreateSubscription", request, timeout_s)
         return _decode_info(response.subscription)
 
-    async def get(self, name: str, timeout_s: float) -> SubscriptionInfo:
+    async def get(self, name: str, timeout_s: float, *, is_brief: bool = False) -> SubscriptionInfo:
         """Call ``GetSubscription``."""
-        request = pb.GetSubscriptionRequest(subscription_id=name)
+        request = pb.GetSubscriptionRequest(subscription_id=name, brief=is_brief)
         response: pb.GetSubscriptionResponse = await self._call("GetSubscription", request, timeout_s)
         return _decode_info(response.subscription)
 
-    async def list_all(self, timeout_s: float) -> list[SubscriptionInfo]:
+    async def list_all(self, timeout_s: float, *, is_brief: bool = False) -> list[SubscriptionInfo]:
         """Call ``ListSubscriptions``."""
-        request = pb.ListSubscriptionsRequest()
+        request = pb.ListSubscriptionsRequest(brief=is_brief)
         response: pb.ListSubscriptionsResponse = await self._call("ListSubscriptions", request, timeout_s)
         return [_decode_info(info) for info in response.subscriptions]
 

@@ -2,7 +2,7 @@
 
 import base64
 import json
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any, Protocol
 from urllib.parse import quote
@@ -19,6 +19,7 @@ from durable_streams_client.transport.http import codec
 from durable_streams_client.types import SubscriptionInfo, SubscriptionLeaseRef
 
 _COLLECTION = f"{codec.RESERVED_PREFIX}subscriptions"
+_BRIEF = {"brief": "true"}
 _STATUS_ERRORS = {400: errors.BadRequestError, 401: errors.AuthenticationError, 403: errors.PermissionDeniedError}
 
 
@@ -26,7 +27,15 @@ class Send(Protocol):
     """The signature of ``HttpTransport._request``."""
 
     def __call__(
-        self, method: str, path: str, deadline_s: float, headers: codec.Headers, body: bytes, *, is_deduplicated: bool
+        self,
+        method: str,
+        path: str,
+        deadline_s: float,
+        headers: codec.Headers,
+        body: bytes,
+        *,
+        params: Mapping[str, str] | None,
+        is_deduplicated: bool,
     ) -> Awaitable[codec.Response]:
         """Send a request with retries."""
         ...
@@ -57,13 +66,14 @@ class HttpSubscriptions:
         response = await self._request("PUT", _path(name), timeout_s, body)
         return _decode_info(json.loads(response.body))
 
-    async def get(self, name: str, timeout_s: float) -> SubscriptionInfo:
+    async def get(self, name: str, timeout_s: float, *, is_brief: bool = False) -> SubscriptionInfo:
         """Send ``GET /subscriptions/NAME``."""
-        return _decode_info(json.loads((await self._request("GET", _path(name), timeout_s)).body))
+        response = await self._request("GET", _path(name), timeout_s, params=_BRIEF if is_brief else None)
+        return _decode_info(json.loads(response.body))
 
-    async def list_all(self, timeout_s: float) -> list[SubscriptionInfo]:
+    async def list_all(self, timeout_s: float, *, is_brief: bool = False) -> list[SubscriptionInfo]:
         """Send ``GET /subscriptions``, which is this server's extension to the protocol."""
-        response = await self._request("GET", _COLLECTION, timeout_s)
+        response = await self._request("GET", _COLLECTION, timeout_s, params=_BRIEF if is_brief else None)
         return [_decode_info(info) for info in json.loads(response.body)["subscriptions"]]
 
     async def delete(self, name: str, timeout_s: float) -> None:
@@ -115,7 +125,14 @@ class HttpSubscriptions:
         return decode_jwks((await self._request("GET", f"{codec.RESERVED_PREFIX}jwks.json", timeout_s)).body)
 
     async def _request(
-        self, method: str, path: str, timeout_s: float, body: dict[str, Any] | None = None, *, token: str = ""
+        self,
+        method: str,
+        path: str,
+        timeout_s: float,
+        body: dict[str, Any] | None = None,
+        *,
+        token: str = "",
+        params: Mapping[str, str] | None = None,
     ) -> codec.Response:
         headers: codec.Headers = [(b"content-type", b"application/json")]
         if token:
@@ -124,7 +141,9 @@ class HttpSubscriptions:
         content = json.dumps(body).encode() if body is not None else b""
         check_control_size(len(content))
         has_key = body is not None and "idempotency_key" in body
-        response = await self._send(method, path, loop_time() + timeout_s, headers, content, is_deduplicated=has_key)
+        response = await self._send(
+            method, path, loop_time() + timeout_s, headers, content, params=params, is_deduplicated=has_key
+        )
         if response.status >= 300:
             error = _decode_error(response)
             raise to_unknown_outcome(error) if response.resent else error

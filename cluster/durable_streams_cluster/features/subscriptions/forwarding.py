@@ -30,6 +30,8 @@ from durable_streams_cluster.features.subscriptions.shard_calls import gather_or
 
 FORWARD_TIMEOUT_S = 60.0
 """Long enough to create a subscription whose pattern matches hundreds of thousands of streams."""
+BRIEF_SUFFIX = "//brief"
+"""Follows the name in a ``GET`` call that asks for a brief result. No valid name has an empty segment."""
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -67,6 +69,7 @@ CREATE = Method(
 )
 GET = Method("subscriptions.get", tuple[str, OnBehalfOf], _Reply[SubscriptionInfo])
 LIST = Method("subscriptions.list", tuple[OnBehalfOf], _Reply[list[SubscriptionInfo]])
+"""It has no brief form, so it measures up to ``MAX_BACKLOG_LOOKUPS`` streams."""
 LAST_STREAM_ID = Method("subscriptions.last-stream-id", tuple[str], _Reply[int])
 DELETE = Method("subscriptions.delete", tuple[str, OnBehalfOf, int], _Reply[None])
 LINK = Method("subscriptions.link", tuple[str, list[str], OnBehalfOf], _Reply[None])
@@ -88,9 +91,18 @@ class _Forwarder(ABC):
         spec = replace(spec, lease_ttl_ms=_clamp_to_int64(spec.lease_ttl_ms))
         return await self._write(name, CREATE, (name, spec, principal, base_url))
 
-    async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:
+    async def get(self, name: str, principal: OnBehalfOf, *, is_brief: bool = False) -> SubscriptionInfo:
         """Forward the read."""
-        return await self._read(name, GET, (name, principal))
+        if name.endswith(BRIEF_SUFFIX):
+            raise validation.invalid("subscription", "has an empty segment")
+        if not is_brief:
+            return await self._read(name, GET, (name, principal))
+        try:
+            return await self._read(name, GET, (name + BRIEF_SUFFIX, principal))
+        except SubscriptionError as error:
+            if error.code != "INVALID_REQUEST":
+                raise
+        return _abridge(await self.get(name, principal))  # An older build rejects the suffix.
 
     async def read_last_stream_id(self, name: str) -> int:
         """Forward the read."""
@@ -148,11 +160,17 @@ class ShardedSubscriptions(_Forwarder):
         for method, operation in _operations(local).items():
             shards.serve(method, partial(_execute, operation))
 
-    async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
+    async def list_all(self, principal: OnBehalfOf, *, is_brief: bool = False) -> list[SubscriptionInfo]:
         """Merge the listings of all shards. Raises ``Unavailable`` unless every shard responds."""
         shards = range(self._shards.slots.shard_count)
-        listings = await gather_or_cancel(self._query(shard, LIST, (principal,)) for shard in shards)
+        listings = await gather_or_cancel(self._list_shard(shard, principal, is_brief=is_brief) for shard in shards)
         return sorted(chain.from_iterable(listings), key=lambda info: info.id)
+
+    async def _list_shard(self, shard: int, principal: OnBehalfOf, *, is_brief: bool) -> list[SubscriptionInfo]:
+        if is_brief and shard == self._shards.shard:
+            return await self._local.list_all(principal, is_brief=True)
+        listing = await self._query(shard, LIST, (principal,))
+        return list(map(_abridge, listing)) if is_brief else listing
 
     async def signing_keys(self) -> list[SigningKey]:
         """Return the published keys, which all shards share."""
@@ -182,9 +200,10 @@ class GatewaySubscriptions(_Forwarder):
         self._calls = calls
         self._timeout_s = timeout_s
 
-    async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
+    async def list_all(self, principal: OnBehalfOf, *, is_brief: bool = False) -> list[SubscriptionInfo]:
         """Forward the listing."""
-        return await self._read("", LIST, (principal,))
+        listing = await self._read("", LIST, (principal,))
+        return list(map(_abridge, listing)) if is_brief else listing
 
     async def signing_keys(self) -> list[SigningKey]:
         """Return the published keys."""
@@ -227,7 +246,9 @@ def serve_gateway(api: SubscriptionApi, base_url: Callable[[], str], calls: Call
 def _operations(api: SubscriptionApi) -> dict[Method[Any, Any], _Operation]:
     return {
         CREATE: api.create,
-        GET: api.get,
+        GET: lambda name, principal: api.get(
+            name.removesuffix(BRIEF_SUFFIX), principal, is_brief=name.endswith(BRIEF_SUFFIX)
+        ),
         LIST: api.list_all,
         LAST_STREAM_ID: api.read_last_stream_id,
         DELETE: api.delete,
@@ -245,6 +266,10 @@ async def _execute(operation: Callable[..., Awaitable[T]], arguments: tuple[Any,
         return _Reply([await operation(*arguments)])
     except SubscriptionError as error:
         return _Reply([], _Rejection(error.code, str(error), error.holder, error.generation, error.limit))
+
+
+def _abridge(info: SubscriptionInfo) -> SubscriptionInfo:
+    return replace(info, streams=(), backlog=None, signing_key_id=None, jwks_url=None)
 
 
 def _clamp_to_int64(number: int) -> int:

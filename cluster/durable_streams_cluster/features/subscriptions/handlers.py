@@ -105,9 +105,16 @@ class LocalSubscriptions:
         if subscription.definition is not None and subscription.definition.credential != caller.credential:
             await self._service.set_credential(subscription.id, caller.credential, authorize, expected)
 
-    async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:
-        """Return a subscription with its streams."""
-        return await self._describe(self._admit(principal, name), await self._service.get(name), MAX_MEASURED_STREAMS)
+    async def get(self, name: str, principal: OnBehalfOf, *, is_brief: bool = False) -> SubscriptionInfo:
+        """Return a subscription. A brief one needs no lookup of a stream."""
+        caller = self._admit(principal, name)
+        subscription = await self._service.get(name)
+        if not is_brief:
+            return await self._describe(caller, subscription, MAX_MEASURED_STREAMS)
+        definition = subscription.checked_definition
+        await self._authorizer.check_may_access(caller, subscription)
+        await self._service.watches.flush([subscription])
+        return await self._summarize(caller, subscription, definition, None)
 
     async def _describe(self, caller: Subscriber, subscription: IndexedSubscription, lookups: int) -> SubscriptionInfo:
         definition = subscription.definition
@@ -129,7 +136,7 @@ class LocalSubscriptions:
             return info
         return replace(info, signing_key_id=key.id, jwks_url=f"{self._service.base_url(definition)}/__ds/jwks.json")
 
-    async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
+    async def list_all(self, principal: OnBehalfOf, *, is_brief: bool = False) -> list[SubscriptionInfo]:
         """Return the subscriptions that the principal may use.
 
         Unless the caller is an admin, the listing does not wait for the index of other owners, so it may miss a
@@ -154,11 +161,15 @@ class LocalSubscriptions:
             if await self._authorizer.covers(caller.scopes, subscription, caller.name):
                 visible.append((subscription, definition))
         is_flushed = await self._service.watches.flush(subscription for subscription, _ in visible)
+        lookups = max(1, MAX_BACKLOG_LOOKUPS // max(1, len(visible)))
         summaries = []
         for subscription, definition in visible:
             await self._pacer.acquire(caller.name)
-            lookups = max(1, MAX_BACKLOG_LOOKUPS // len(visible))
-            backlog, _ = await self._service.measure_backlog(subscription, caller.name, lookups, is_flushed=is_flushed)
+            backlog = None
+            if not is_brief:
+                backlog, _ = await self._service.measure_backlog(
+                    subscription, caller.name, lookups, is_flushed=is_flushed
+                )
             summaries.append(await self._summarize(caller, subscription, definition, backlog))
         return summaries
 
@@ -341,7 +352,7 @@ class LocalSubscriptions:
         )
 
     async def _summarize(
-        self, caller: Subscriber, subscription: IndexedSubscription, definition: Definition, backlog: Backlog
+        self, caller: Subscriber, subscription: IndexedSubscription, definition: Definition, backlog: Backlog | None
     ) -> SubscriptionInfo:
         lease = subscription.lease
         last_error = subscription.last_error

@@ -43,12 +43,12 @@ class SubscriptionApi(Protocol):
         """Create a subscription idempotently. Return it, and whether this call created it."""
         ...
 
-    async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:
-        """Return a subscription with its streams."""
+    async def get(self, name: str, principal: OnBehalfOf, *, is_brief: bool = False) -> SubscriptionInfo:
+        """Return a subscription, with its streams and its backlog unless ``is_brief`` is set."""
         ...
 
-    async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
-        """Return the subscriptions that the principal may use, sorted by name."""
+    async def list_all(self, principal: OnBehalfOf, *, is_brief: bool = False) -> list[SubscriptionInfo]:
+        """Return the subscriptions that the principal may use, sorted by name. ``is_brief`` omits their backlogs."""
         ...
 
     async def read_last_stream_id(self, name: str) -> int:
@@ -83,9 +83,10 @@ class SubscriptionApi(Protocol):
     async def ack(
         self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool
     ) -> bool:
-        """Acknowledge offsets, and renew or end the lease. Return whether it ended with work still pending.
+        """Acknowledge offsets, and renew or end the lease. A release is a call with ``done`` and without ``acks``.
 
-        A release is a call with ``done`` and without ``acks``.
+        Returns:
+            With ``done``, the ``next_wake`` of ``AckResponse``. Otherwise, its ``confirmed``.
         """
         ...
 

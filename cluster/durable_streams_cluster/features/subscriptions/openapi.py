@@ -14,6 +14,7 @@ from durable_streams_cluster.http_api.openapi.model import (
     Error,
     Header,
     Operation,
+    Query,
     Schema,
     Section,
     Segment,
@@ -90,12 +91,14 @@ _SUMMARY = {
     "wake_stream": nullable(STRING),
     "lease_ttl_ms": integer(),
     "pending": BOOLEAN,
-    "backlog": record(
-        {
-            "streams": explain(integer(), "The number of streams that have unacknowledged data."),
-            "bytes": explain(integer(), "The size of that data."),
-            "truncated": explain(BOOLEAN, "Whether these are lower bounds, because not every stream was measured."),
-        }
+    "backlog": nullable(
+        record(
+            {
+                "streams": explain(integer(), "The number of streams that have unacknowledged data."),
+                "bytes": explain(integer(), "The size of that data."),
+                "truncated": explain(BOOLEAN, "Whether these are lower bounds, because not every stream was measured."),
+            }
+        )
     ),
     "status": one_of("active", "failed", "suspended"),
     "last_error": explain(nullable(record({"message": STRING, "time": TIME})), "Why a wake or a message is failing."),
@@ -127,6 +130,8 @@ _WAKE = record(
     },
     lease_ttl_ms=explain(integer(), "How long the lease lasts without a callback. Other servers may omit it."),
 )
+_CONFIRMED = explain(BOOLEAN, "Present if each `running` checkpoint is now the cursor of an existing stream.")
+_BRIEF = Query("brief", "Omit the backlog and the streams.", BOOLEAN)
 _SIGNATURE = Header(
     "Webhook-Signature",
     "`t=TIMESTAMP,kid=KEY_ID,ed25519=SIGNATURE`. The signature covers the timestamp, a period and the raw body, and is "
@@ -159,7 +164,9 @@ def _change_errors(*codes: str) -> list[Error]:
 
 
 def _describe_ack(name: str, action: str, summary: str) -> Operation:
-    result = record({"ok": BOOLEAN, "next_wake": explain(BOOLEAN, "Whether another wake follows.")})
+    result = record(
+        {"ok": BOOLEAN, "next_wake": explain(BOOLEAN, "Whether another wake follows.")}, confirmed=_CONFIRMED
+    )
     return Operation(
         name=name,
         request=f"POST {_URL}/{{id}}/{action}",
@@ -199,7 +206,7 @@ SECTION = Section(
             routes=["subscription.read"],
             summary="Get a subscription",
             scopes=_SCOPES,
-            parameters=[_ID],
+            parameters=[_ID, _BRIEF],
             responses={200: Success("The subscription and its streams.", (), _json(_SUBSCRIPTION))},
             errors=_errors("SUBSCRIPTION_NOT_FOUND"),
         ),
@@ -219,6 +226,7 @@ SECTION = Section(
             routes=["subscription.list"],
             summary="List subscriptions",
             scopes="`subscribe`",
+            parameters=[_BRIEF],
             responses={200: Success("The list.", (), _json(record({"subscriptions": array(record(_SUMMARY))})))},
             errors=_errors(),
         ),

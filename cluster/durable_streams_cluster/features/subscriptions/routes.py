@@ -60,6 +60,7 @@ class RoutedRequest:
     base_url: str
     idempotency_key: str
     """The key to use if the body has none."""
+    is_brief: bool = False
 
 
 class JsonHandler:
@@ -86,13 +87,13 @@ class JsonHandler:
         key = request.idempotency_key
         match request.route.operation:
             case "list":
-                return 200, schemas.encode_list(await api.list_all(principal))
+                return 200, schemas.encode_list(await api.list_all(principal, is_brief=request.is_brief))
             case "create":
                 spec = schemas.decode_spec(request.body)
                 info, created = await api.create(name, spec, principal, request.base_url)
                 return 201 if created else 200, schemas.encode_subscription(info)
             case "read":
-                return 200, schemas.encode_subscription(await api.get(name, principal))
+                return 200, schemas.encode_subscription(await api.get(name, principal, is_brief=request.is_brief))
             case "delete":
                 await api.delete(name, principal, await api.read_last_stream_id(name))
             case "link":
@@ -110,8 +111,9 @@ class JsonHandler:
                 key = body.idempotency_key or key
                 lease = SubscriptionLeaseRef(name, body.wake_id, body.generation, request.worker_token)
                 if request.route.operation == "ack":
+                    result = await api.ack(lease, body.stream_acks(), key, done=body.done)
                     return 200, schemas.encode_ack_response(
-                        next_wake=await api.ack(lease, body.stream_acks(), key, done=body.done)
+                        next_wake=result and body.done, confirmed=result and not body.done
                     )
                 await api.ack(lease, (), key, done=True)
             case "keys":
@@ -157,6 +159,7 @@ class SubscriptionRoutes:
                 base_url=(request.origin + paths.PREFIX[:-1]).decode("latin-1"),
                 # A gateway resends the call with this key if its link to a node fails.
                 idempotency_key=self._rng.randbytes(8).hex(),
+                is_brief=request.parse_query().get("brief") == "true",
             )
         )
         cache_control = JWKS_CACHE_CONTROL if route.operation == "keys" and status == 200 else b"no-store"

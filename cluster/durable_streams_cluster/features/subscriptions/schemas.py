@@ -159,9 +159,12 @@ def encode_grant(grant: types.SubscriptionLeaseGrant) -> bytes:
     )
 
 
-def encode_ack_response(*, next_wake: bool) -> bytes:
-    """Encode the response to an ack or a callback."""
-    return _encode({"ok": True, "next_wake": next_wake})
+def encode_ack_response(*, next_wake: bool, confirmed: bool) -> bytes:
+    """Encode the response to an ack or a callback. ``confirmed`` is an extension, which appears only if it is true."""
+    document = {"ok": True, "next_wake": next_wake}
+    if confirmed:
+        document["confirmed"] = True
+    return _encode(document)
 
 
 def encode_jwks(keys: Sequence[types.SigningKey]) -> bytes:

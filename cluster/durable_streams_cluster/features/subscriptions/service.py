@@ -348,7 +348,8 @@ class SubscriptionService:
         """Acknowledge offsets, and renew or end the lease (PROTOCOL 7.1, 7.2).
 
         Returns:
-            Whether the lease ended with work still pending. Until the next wake, a retry of that request succeeds.
+            With ``done``, whether work is still pending. Until the next wake, a retry of that request succeeds.
+            Otherwise, whether the request starts attempts, and each is now the cursor of an existing stream.
         """
         # Checking an offset can need the bucket. A stored cursor was checked before, and must not fail the other acks.
         checked = [
@@ -380,7 +381,21 @@ class SubscriptionService:
                 self.dead_letter_count += count
                 fields = {"subscription": lease.subscription, "stream": path}
                 log.warning("worker dead-lettered a message", extra={"fields": fields})
-        return next_wake
+        if done:
+            return next_wake
+        starts = [ack for ack in acks if ack.checkpoint.running]
+        return bool(starts) and all(self._is_confirmed(lease.subscription, ack, remote) for ack in starts)
+
+    def _is_confirmed(self, name: str, ack: StreamAck, remote: Mapping[str, StreamState | None]) -> bool:
+        """Return whether a committed ack is the cursor of its stream.
+
+        A replica that has applied the ack has also applied every earlier deletion. ``remote`` follows a read barrier.
+        """
+        if (subscription := self.index.by_name.get(name)) is None:
+            return False
+        path = ack.path.strip("/")
+        progress = self._get_progress(subscription, path, self.index.lookup(path, remote))
+        return (progress.acked, progress.checkpoint) == (ack.offset, ack.checkpoint)
 
     def _is_stored_cursor(self, name: str, ack: StreamAck) -> bool:
         if (subscription := self.index.by_name.get(name)) is None:

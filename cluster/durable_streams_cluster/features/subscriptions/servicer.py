@@ -68,11 +68,11 @@ class SubscriptionsServicer:
 
     async def _get(self, caller: Principal, request: pb.GetSubscriptionRequest) -> pb.GetSubscriptionResponse:
         name = namespaces.qualify(request.subscription_id, caller.scopes)
-        info = await self._api.get(name, delegate(caller))
+        info = await self._api.get(name, delegate(caller), is_brief=request.brief)
         return pb.GetSubscriptionResponse(subscription=_encode_info(info))
 
-    async def _list(self, caller: Principal, _: pb.ListSubscriptionsRequest) -> pb.ListSubscriptionsResponse:
-        subscriptions = await self._api.list_all(delegate(caller))
+    async def _list(self, caller: Principal, request: pb.ListSubscriptionsRequest) -> pb.ListSubscriptionsResponse:
+        subscriptions = await self._api.list_all(delegate(caller), is_brief=request.brief)
         return pb.ListSubscriptionsResponse(subscriptions=map(_encode_info, subscriptions))
 
     async def _delete(self, caller: Principal, request: pb.DeleteSubscriptionRequest) -> pb.DeleteSubscriptionResponse:
@@ -123,8 +123,8 @@ class SubscriptionsServicer:
             types.StreamAck(ack.path, ack.offset, decode_checkpoint(ack.checkpoint), ack.retry_after_ms)
             for ack in request.acks
         ]
-        next_wake = await self._api.ack(_decode_lease(request.lease), acks, request.idempotency_key, done=request.done)
-        return pb.AckResponse(next_wake=next_wake)
+        result = await self._api.ack(_decode_lease(request.lease), acks, request.idempotency_key, done=request.done)
+        return pb.AckResponse(next_wake=result and request.done, confirmed=result and not request.done)
 
     async def _release(self, _: Principal, request: pb.ReleaseRequest) -> pb.ReleaseResponse:
         await self._api.ack(_decode_lease(request.lease), (), request.idempotency_key, done=True)
