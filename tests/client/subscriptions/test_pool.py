@@ -243,6 +243,18 @@ async def test_messages_of_lost_worker_run_first_and_concurrently():
         assert [(start.path, start.attempt) for start in pool.starts] == [("a/4", 2), ("a/5", 2), ("a/0", 1)]
 
 
+async def test_messages_of_lost_worker_get_freed_slots_before_other_subscriptions():
+    async with running_pool() as pool:
+        await pool.subscribe("a", "b", lease_s=1)
+        await pool.submit("a", 3, 5, 7, 9)
+        await pool.lose_worker("a", ["a/0", "a/1", "a/2", "a/3"])
+        pool.add_worker(2)
+        await pool.wait_for_start("a/0")
+        await pool.submit("b", 1)
+        await pool.wait_for_start("b/0")
+        assert [start.path for start in pool.starts] == ["a/0", "a/1", "a/2", "a/3", "b/0"]
+
+
 @pytest.mark.parametrize(
     ("max_attempts", "failures", "error", "outcome"),
     [
