@@ -79,6 +79,7 @@ nav:
           - guides/forks.md
           - guides/writer-leases.md
           - guides/subscriptions.md
+          - guides/job-queues.md
           - guides/retention.md
           - guides/prefixes.md
       - Live data:

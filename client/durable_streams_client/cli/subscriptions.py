@@ -36,10 +36,13 @@ examples:
 {common.EXIT_CODES}
 """
 _WORK = """\
-Run COMMAND for each message, with the message on its standard input and with
-DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTION and DURABLE_STREAMS_GENERATION in its environment. Exit code 0
-acknowledges the message. If COMMAND fails, the message is retried with backoff, and finally moved to the stream
-PATH.dead-letters/ID. Without COMMAND, print the new data.
+Run COMMAND for each message, with the message on its standard input. Exit code 0 acknowledges the message. If COMMAND
+fails, the message is retried with backoff, and finally moved to the stream PATH.dead-letters/ID. Without COMMAND, print
+the new data.
+
+The environment of COMMAND has DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTION, DURABLE_STREAMS_GENERATION,
+DURABLE_STREAMS_ATTEMPT and DURABLE_STREAMS_MAX_ATTEMPTS. Attempts count from 1, and can exceed the maximum after a
+crash.
 
 The processes of COMMAND get SIGTERM if the worker stops or loses its lease, if the attempt times out, or if they
 outlive COMMAND by 2 seconds. SIGKILL follows after 10 seconds, or at once if the worker is killed. COMMAND has no
@@ -209,7 +212,7 @@ async def _run_worker(client: Client, options: argparse.Namespace) -> int:
     async with worker, contextlib.aclosing(worker):
         if options.command:
             with contextlib.closing(ProcessRunner()) as runner:
-                await worker.run(partial(_run_command, runner, options.command), concurrency=1)
+                await worker.run(partial(_run_command, runner, options.command, retry), concurrency=1)
         else:
             async for work in worker:
                 sys.stdout.buffer.write(format_page_text(work.page))
@@ -217,8 +220,14 @@ async def _run_worker(client: Client, options: argparse.Namespace) -> int:
     return common.EXIT_OK
 
 
-async def _run_command(runner: ProcessRunner, command: Sequence[str], work: WorkItem) -> None:
-    variables = {"PATH": work.path, "SUBSCRIPTION": work.subscription, "GENERATION": str(work.generation)}
+async def _run_command(runner: ProcessRunner, command: Sequence[str], retry: RetryPolicy, work: WorkItem) -> None:
+    variables = {
+        "PATH": work.path,
+        "SUBSCRIPTION": work.subscription,
+        "GENERATION": str(work.generation),
+        "ATTEMPT": str(work.attempt),
+        "MAX_ATTEMPTS": str(retry.max_attempts),
+    }
     environ = os.environ | {f"DURABLE_STREAMS_{name}": value for name, value in variables.items()}
     run = _run_on_windows if sys.platform == "win32" else runner.run
     if status := await run(command, environ, format_page_text(work.page)):

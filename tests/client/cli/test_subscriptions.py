@@ -2,6 +2,7 @@
 
 import json
 import os
+import subprocess
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,10 @@ import pytest
 from durable_streams_client.cli import main
 from durable_streams_client.subscriptions.subscription import Subscription
 from durable_streams_client.types import Backlog, SubscriptionInfo
+from durable_streams_cluster.config.environment import CLIENT_ENV
+from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.node import Config
+from tests.support import doc_blocks
 from tests.support.server_process import LOOPBACK, Server
 
 pytestmark = pytest.mark.integration
@@ -60,6 +65,33 @@ def test_worker_runs_command_for_each_item(run: Run, tmp_path: Path) -> None:
     details = run("sub", "show", name)[1]
     assert f"{name}/a" in details
     assert ", idle; " in details
+
+
+def test_command_gets_its_attempt_in_variables_that_configure_nothing(run: Run) -> None:
+    name = uuid4().hex
+    run("sub", "create", name, f"{name}/*")
+    run("append", f"{name}/a", "--create", "one")
+    options = ("--idle", "100ms", "--max-attempts", "2", "--retry-delay", "10ms")
+    output = run("sub", "work", name, *options, "--", "sh", "-c", "env | grep ^DURABLE_STREAMS_; false")[1]
+    variables = [line.split("=", 1) for line in output.splitlines()]
+    assert [value for key, value in variables if key == "DURABLE_STREAMS_ATTEMPT"] == ["1", "2"]
+    assert [value for key, value in variables if key == "DURABLE_STREAMS_MAX_ATTEMPTS"] == ["2", "2"]
+    added = {key for key, _ in variables} - set(os.environ)
+    settings = Config.settings() | GatewayConfig.settings()
+    assert added.isdisjoint([*CLIENT_ENV, *(setting.env for setting in settings.values())])
+
+
+@pytest.mark.parametrize(("attempt", "is_retryable"), [(9, True), (10, False), (11, False)])
+def test_documented_script_is_retryable_only_below_the_maximum(
+    attempt: int, is_retryable: bool, tmp_path: Path
+) -> None:
+    program = tmp_path / "durable-streams"
+    program.write_text('#!/bin/sh\necho "$@"\n')
+    program.chmod(0o755)
+    environ = {"PATH": str(tmp_path), "DURABLE_STREAMS_ATTEMPT": str(attempt), "DURABLE_STREAMS_MAX_ATTEMPTS": "10"}
+    script = doc_blocks.read_file("docs/guides/job-queues.md", "run-job")
+    arguments = subprocess.check_output(["/bin/sh", "-c", script], env=environ, text=True).split()
+    assert (arguments[0], "--retryable" in arguments) == ("run", is_retryable)
 
 
 @pytest.mark.parametrize("signal_name", ["TERM", "HUP"])

@@ -52,7 +52,7 @@ WORKER_LEASE_S = 10
 MAX_FAILED_DELIVERIES = 10
 """The number of failures after which a job is dead-lettered. With the default delay, they take about an hour."""
 DELIVERY_TIMEOUT_S = 30.0
-"""After a crash, one delivery whose hook hangs delays all others for this long."""
+"""The time for which a delivery whose hook hangs occupies a slot, or the whole worker if it must run alone."""
 CONCURRENT_DELIVERIES = 100
 MIN_RESTART_DELAY_S = 1.0
 MAX_RESTART_DELAY_S = 30.0
@@ -249,7 +249,7 @@ class AnswerRecovery:
             delay_s = min(2 * delay_s, MAX_RESTART_DELAY_S)
 
     async def _deliver(self, work: WorkItem) -> None:
-        """Process a job. It must not wait for the answer, because deliveries run one at a time after a crash."""
+        """Process a job. It must not wait for the answer, which would occupy a slot and time out."""
         job = _decode_job(work)
         status = await self._start_attempt(job)
         if status in ("streaming", "postponed"):
