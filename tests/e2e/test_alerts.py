@@ -97,6 +97,9 @@ def healthy_series() -> list[dict[str, str]]:
                 rows.append(series("peer_connected", connected, pod=pod, peer=peer, lane="raft"))
     rows += [series("raft_follower_lag_entries", constant(40), pod="s-0", peer=peer) for peer in PODS[1:]]
     rows.append(last_backup_series(-3600))
+    # Busy workers, for which a subscription repeatedly waits almost ten minutes.
+    rows.append(series("subscription_unclaimed_age_seconds", " ".join(["0+15x39"] * 6), pod="s-0"))
+    rows += [series("subscription_unclaimed_age_seconds", constant(0), pod=pod) for pod in PODS[1:]]
     # A connector whose standby takes over and then catches up.
     rows += [
         series("postgres_active", f"1+0x100 0+0x{SAMPLES_PER_HOUR - 101}", pod="c-0", slot="app"),
@@ -173,6 +176,9 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     ),
     "DurableStreamsSubscriptionSuspended": faulty_series(
         series("subscriptions", constant(1), pod="s-1", state="suspended")
+    ),
+    "DurableStreamsSubscriptionUnclaimed": faulty_series(
+        series("subscription_unclaimed_age_seconds", counter(15), pod="s-0")
     ),
     "DurableStreamsMessagesDeadLettered": faulty_series(
         series("subscription_dead_letters_total", counter(1), pod="s-1")
@@ -295,7 +301,15 @@ def check_firing(directory: Path, rows: list[dict[str, str]], *expected: tuple[s
 
 @pytest.mark.parametrize(
     "condition",
-    ["NoLeader", "QuorumLost", "NodeMissing", "FrequentLeaderChanges", "FollowerLagging", "ReplicaDivergence"],
+    [
+        "NoLeader",
+        "QuorumLost",
+        "NodeMissing",
+        "FrequentLeaderChanges",
+        "FollowerLagging",
+        "ReplicaDivergence",
+        "SubscriptionUnclaimed",
+    ],
 )
 def test_healthy_shard_neither_hides_nor_shares_an_alert(tmp_path: Path, condition: str) -> None:
     alert = f"DurableStreams{condition}"

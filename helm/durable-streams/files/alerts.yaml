@@ -286,6 +286,13 @@ groups:
         annotations:
           summary: "{{ $value }} subscriptions deliver nothing, because their credential was revoked or lost a scope."
           description: Find them with `durable-streams sub list`, and repeat their create requests with a valid token.
+      - alert: DurableStreamsSubscriptionUnclaimed
+        expr: max by (namespace, job, shard) (durable_streams_subscription_unclaimed_age_seconds) > 600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A subscription's work has waited {{ $value | humanizeDuration }} for a worker.
+          description: Its workers are stopped, cannot claim it, or have no free slot. Find it with `durable-streams sub list`.
       - alert: DurableStreamsMessagesDeadLettered
         expr: sum by (namespace, job, shard) (increase(durable_streams_subscription_dead_letters_total[1h])) > 0
         for: 1m

@@ -117,6 +117,14 @@ class WebhookSender(Protocol):
         ...
 
 
+class _UnclaimedWake(NamedTuple):
+    """A wake that waits for a worker. Redeliveries keep its generation, whereas the wake after a claim has another."""
+
+    generation: int
+    since_ns: int
+    """Monotonic time at which this leader first found it claimable."""
+
+
 class _DispatchState:
     """Dispatch state of a subscription that has pending work or an active wake."""
 
@@ -124,9 +132,22 @@ class _DispatchState:
         self.changed = asyncio.Event()
         self.last_delivered: Wake | None = None
         """The latest wake that this leader has tried to deliver."""
+        self.unclaimed: _UnclaimedWake | None = None
         self.task: asyncio.Task[None] | None = None
         self.deliveries: set[asyncio.Task[None]] = set()
         """Webhook requests that are queued or in flight."""
+
+
+def _awaits_claim(subscription: IndexedSubscription) -> bool:
+    """Return whether a pull-wake subscription has a wake without a holder, and work that is not in backoff.
+
+    A suspension ends the wake.
+    """
+    definition = subscription.definition
+    wake = subscription.lease.wake
+    if definition is None or definition.spec.type != "pull-wake":
+        return False
+    return wake is not None and wake.holder is None and bool(subscription.pending)
 
 
 def _describe_rejection(rejection: Outcome | BadRequest) -> str:
@@ -214,6 +235,7 @@ class WakeDispatcher:
         subscriptions = list(self._index.by_name.values())
         for state in self._active.values():
             state.last_delivered = None
+            state.unclaimed = None
         for subscription in subscriptions:
             self.on_change(subscription)
 
@@ -260,12 +282,35 @@ class WakeDispatcher:
         yield gauge(
             "subscription_backlog_streams", "Streams with unacknowledged data, over all subscriptions.", backlog
         )
+        yield gauge(
+            "subscription_unclaimed_age_seconds",
+            "Longest current wait of a subscription for a worker's claim. Only the leader counts, from its election.",
+            self._measure_unclaimed_age_s(),
+        )
         yield counter(
             "subscription_wake_events", "Events for pull-wake workers, by outcome.", self._wake_events, "outcome"
         )
         yield counter("subscription_dead_letters", "Messages that workers gave up on.", self._service.dead_letter_count)
         yield self._webhook_seconds.family("webhook_seconds", "Time until a webhook responded or failed.")
         yield counter("webhook_deliveries", "Webhook deliveries, by outcome.", self._webhook_outcomes, "outcome")
+
+    def _measure_unclaimed_age_s(self) -> float:
+        now_ns = self._clock.monotonic_ns()
+        oldest_ns = now_ns
+        for subscription, state in self._active.items():
+            if state.unclaimed is None or not self._should_dispatch(subscription):
+                continue
+            # The dispatch task misses changes while it waits for a wake stream on another shard.
+            if _awaits_claim(subscription) and state.unclaimed.generation == subscription.lease.generation:
+                oldest_ns = min(oldest_ns, state.unclaimed.since_ns)
+        return (now_ns - oldest_ns) / 1e9
+
+    def _track_unclaimed(self, subscription: IndexedSubscription, state: _DispatchState) -> None:
+        generation = subscription.lease.generation
+        if not _awaits_claim(subscription):
+            state.unclaimed = None
+        elif state.unclaimed is None or state.unclaimed.generation != generation:
+            state.unclaimed = _UnclaimedWake(generation, self._clock.monotonic_ns())
 
     def _should_dispatch(self, subscription: IndexedSubscription) -> bool:
         is_leader = (
@@ -304,6 +349,7 @@ class WakeDispatcher:
             return True  # The checks yielded, and their results are out of date.
         now_ms = self._service.now_ms()
         has_work = lease.wake is not None or self._index.has_pending(subscription)  # This may update ``delayed``.
+        self._track_unclaimed(subscription, state)
         action = choose_next_action(
             spec=subscription.checked_definition.spec,
             wake=lease.wake,
