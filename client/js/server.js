@@ -4,21 +4,22 @@ export { protectAnswer, protectChatRun, stopAnswer, stopChatRun } from "./server
 export { Cluster, ClusterError } from "./server/cluster.js";
 export { tenantPrefix } from "./server/paths.js";
 export { proxyFetch } from "./server/proxy-fetch.js";
+export { WebhookReceiver, WebhookVerificationError } from "./server/subscriptions/webhooks.js";
+export { createSubscription, runWorker, runWorkerPool } from "./server/subscriptions/worker.js";
 export { mint } from "./server/tokens.js";
 export { getTenantUsage } from "./server/usage.js";
-export { WebhookReceiver, WebhookVerificationError } from "./server/webhooks.js";
-export { createSubscription, runWorker } from "./server/worker.js";
 
 /** @typedef {import("./server/answer-writer.js").Generate} Generate */
-/** @typedef {import("./server/attempts.js").Checkpoint} Checkpoint */
-/** @typedef {import("./server/attempts.js").PendingStream} PendingStream */
-/** @typedef {import("./server/attempts.js").WorkItem} WorkItem */
-/** @typedef {import("./server/claim.js").Handler} Handler */
-/** @typedef {import("./server/claim.js").WorkOptions} WorkOptions */
+/** @typedef {import("./server/subscriptions/attempts.js").Checkpoint} Checkpoint */
+/** @typedef {import("./server/subscriptions/attempts.js").PendingStream} PendingStream */
+/** @typedef {import("./server/subscriptions/attempts.js").WorkItem} WorkItem */
+/** @typedef {import("./server/subscriptions/options.js").Handler} Handler */
+/** @typedef {import("./server/subscriptions/options.js").WorkOptions} WorkOptions */
 /** @typedef {import("./server/cluster.js").ClusterOptions} ClusterOptions */
 /** @typedef {import("./server/cluster.js").RequestOptions} RequestOptions */
 /** @typedef {import("./server/proxy-fetch.js").ProxyOptions} ProxyOptions */
 /** @typedef {import("./server/tokens.js").Grants} Grants */
 /** @typedef {import("./server/tokens.js").Paths} Paths */
-/** @typedef {import("./server/webhooks.js").Wake} Wake */
-/** @typedef {import("./server/worker.js").SubscriptionOptions} SubscriptionOptions */
+/** @typedef {import("./server/subscriptions/webhooks.js").Wake} Wake */
+/** @typedef {import("./server/subscriptions/worker.js").SubscriptionOptions} SubscriptionOptions */
+/** @typedef {import("./server/subscriptions/worker.js").WorkerOptions} WorkerOptions */

@@ -1,1 +1,1 @@
-"""The JavaScript worker and webhook receiver against real nodes."""
+"""The JavaScript worker and webhook receiver, and the worker pools of both languages, against real nodes."""

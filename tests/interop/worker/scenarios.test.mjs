@@ -114,7 +114,7 @@ test("a handler that blocks the event loop until the lease expires is dead-lette
     await once(item.signal, "abort");
     item.signal.throwIfAborted();
   }
-  assert.deepEqual(await work("blocks", block), ["block 1", "block 2"]);
+  assert.deepEqual(await work("blocks", block), ["block 1", "block 2", "block 3"]);
   assert.equal((await read("blocks/a.dead-letters/blocks"))[0].error, "WorkerLost");
 });
 
@@ -235,6 +235,44 @@ test("a worker warns once while its wake stream is unavailable, and continues to
 
 test("a worker fails if its subscription does not exist", async () => {
   await assert.rejects(work("missing"), { code: "SUBSCRIPTION_NOT_FOUND" });
+});
+
+test("a pool serves old and new subscriptions, skips false events, and measures no backlog", async () => {
+  const wakeStream = "wakes/pool";
+  await subscribe("pool-old", { wakeStream });
+  await subscribe("pool-foreign");
+  await append("pool-foreign/a", "foreign");
+  await append("pool-old/a", "old");
+  const stop = new AbortController();
+  const seen = [];
+  async function handle(item) {
+    seen.push(`${item.subscription} ${item.json()}`);
+    if (item.json() === "new") return stop.abort();
+    await append(wakeStream, null, ...["missing", "..", "", 1].map((id) => ({ subscription_id: id })));
+    await subscribe("pool-new", { wakeStream });
+    await append("pool-new/a", "new");
+  }
+  const queries = new Set();
+  function recordQuery(target, init) {
+    if (init.method === "GET" && target.pathname.includes("/__ds/")) queries.add(target.search);
+    return fetch(target, init);
+  }
+  const recorded = new server.Cluster({ url, signingKey, fetch: recordQuery });
+  const warnings = [];
+  const onWarning = (message) => warnings.push(message);
+  await server.runWorkerPool(recorded, wakeStream, handle, { onWarning, signal: stop.signal });
+  assert.deepEqual(seen, ["pool-old old", "pool-new new"]);
+  assert.deepEqual(warnings, []);
+  assert.equal((await read("__ds/subscriptions/pool-new")).holder, null);
+  await append("pool-old/a", "stop");
+  await work("pool-old", undefined, { cluster: recorded });
+  assert.deepEqual([...queries], ["?brief=true"]);
+});
+
+test("a pool fails if its wake stream is missing or invalid", async () => {
+  const run = (wakeStream) => server.runWorkerPool(cluster, wakeStream, () => {});
+  await assert.rejects(run("wakes/missing"), { status: 404 });
+  await assert.rejects(run("wakes/.."), TypeError);
 });
 
 test("a webhook receiver retries and dead-letters a message", async () => {

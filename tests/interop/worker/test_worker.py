@@ -93,25 +93,12 @@ async def test_message_that_kills_the_process_is_dead_lettered(server: Server) -
     async with connect(server) as client:
         await client.subscription("crashes").create("crashes/*", lease_s=1)
         await client.stream("crashes/a").create(content_type=JSON, body=b'[1, "crash", 2, "stop"]')
-        for expected in (["1", '"crash"'], ['"crash"']):
+        for expected in (["1", '"crash"'], ['"crash"'], ['"crash"']):
             received = await asyncio.to_thread(run_worker, server.url, "crashes", expected_status=-signal.SIGKILL)
             assert received == expected
         assert await asyncio.to_thread(run_worker, server.url, "crashes") == ["2", '"stop"']
         (letter,) = (await client.stream("crashes/a.dead-letters/crashes").read_all()).json()
-        assert (letter["error"], letter["attempts"], letter["data"]) == ("WorkerLost", 2, '["crash"]')
-
-
-async def test_message_in_flight_during_a_crash_is_not_dead_lettered(server: Server) -> None:
-    async with connect(server) as client:
-        subscription = client.subscription("suspects")
-        await subscription.create("suspects/*", lease_s=1)
-        await client.stream("suspects/a").create(content_type=JSON, body=b'"innocent"')
-        await client.stream("suspects/b").create(content_type=JSON, body=b'["crash", "stop"]')
-        for _ in range(2):
-            await asyncio.to_thread(run_worker, server.url, "suspects", expected_status=-signal.SIGKILL)
-        await asyncio.to_thread(run_worker, server.url, "suspects")
-        streams = (await subscription.read()).streams
-        assert {each.path: each.checkpoint.dead_letters for each in streams} == {"suspects/a": 0, "suspects/b": 1}
+        assert (letter["error"], letter["attempts"], letter["data"]) == ("WorkerLost", 3, '["crash"]')
 
 
 def test_processes_each_message_once_across_a_failover() -> None:

@@ -9,7 +9,6 @@ async function handle(work) {
   const text = new TextDecoder().decode(work.data);
   console.log(text);
   if (text.includes("poison")) throw new RangeError("a secret\n\ud800");
-  if (text.includes("innocent")) await cluster.request("GET", work.path); // It is in flight during a crash.
   if (text.includes("crash")) process.kill(process.pid, "SIGKILL");
   if (text.startsWith('{"kill"')) process.kill(work.json().kill, "SIGKILL");
   if (text.includes("stop")) stop.abort();

@@ -11,10 +11,10 @@ import { createId } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
 import { encodeBase64, encodeUtf8 } from "../encoding.js";
 import { LeaseKeeper } from "../lease-keeper.js";
-import { createSubscription, runWorker } from "../worker.js";
+import { createSubscription, runWorker } from "../subscriptions/worker.js";
 
 /** @import { AnswerJob, RecoveryOptions } from "../ai-sdk.js" */
-/** @import { WorkItem } from "../attempts.js" */
+/** @import { WorkItem } from "../subscriptions/attempts.js" */
 /** @import { ChatBackend } from "../chats/backend.js" */
 /** @import { AnswerStatus } from "./completion.js" */
 
@@ -46,7 +46,7 @@ const RELEASE_TIMEOUTS = { timeoutMs: 0, attemptTimeoutMs: 1500 };
 const WORKER_LEASE_MS = 10_000;
 /** The number of failures after which a job is dead-lettered. With the default delay, they take about an hour. */
 const MAX_FAILED_DELIVERIES = 10;
-/** After a crash, one delivery whose hook hangs delays all others for this long. */
+/** A delivery whose hook hangs holds its slot for this long, and delays a delivery that must run alone. */
 const DELIVERY_TIMEOUT_MS = 30_000;
 const CONCURRENT_DELIVERIES = 100;
 const MIN_RESTART_DELAY_MS = 1000;
@@ -243,7 +243,7 @@ export class AnswerRecovery {
   }
 
   /**
-   * Process a job. It must not wait for the answer, because deliveries run one at a time after a crash.
+   * Process a job. It must not wait for the answer, which would outlast the delivery's timeout.
    * @param {WorkItem} work
    */
   async #deliver(work) {

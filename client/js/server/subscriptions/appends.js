@@ -1,6 +1,6 @@
 // The messages of one append, and their dead letters. Checksums and letters have the formats of the Python worker.
-import { ClusterError, createJsonStream } from "./cluster.js";
-import { encodeBase64, encodeHex, encodeUtf8 } from "./encoding.js";
+import { ClusterError, createJsonStream } from "../cluster.js";
+import { encodeBase64, encodeHex, encodeUtf8 } from "../encoding.js";
 
 const [QUOTE, BACKSLASH, COMMA, OPEN_ARRAY, CLOSE_ARRAY, OPEN_OBJECT, CLOSE_OBJECT] = encodeUtf8('"\\,[]{}');
 /** The whitespace of JSON has this or a lower value. */
@@ -18,16 +18,14 @@ export class Append {
   #separators;
 
   /**
-   * @param {Headers} headers The headers of a read with `limit=1`.
+   * @param {Record<string, string>} headers The headers of a read with `limit=1`.
    * @param {Uint8Array} body Its body.
    */
   constructor(headers, body) {
     this.#body = body;
-    this.#separators = /^application\/json\s*(;|$)/i.test(headers.get("content-type") ?? "")
-      ? findSeparators(body)
-      : null;
-    this.offset = String(headers.get("stream-start-offset"));
-    this.nextOffset = String(headers.get("stream-next-offset"));
+    this.#separators = /^application\/json\s*(;|$)/i.test(headers["content-type"] ?? "") ? findSeparators(body) : null;
+    this.offset = String(headers["stream-start-offset"]);
+    this.nextOffset = String(headers["stream-next-offset"]);
     /** A nonzero value that identifies the content, which compaction can change. */
     this.checksum = crc32([encodeUtf8(this.nextOffset), body]) >>> 1 || 1;
   }
@@ -68,11 +66,11 @@ export class Append {
 
 /**
  * Append the message at a checkpoint to a dead-letter stream, unless it is already there.
- * @param {import("./cluster.js").Cluster} cluster
+ * @param {import("../cluster.js").Cluster} cluster
  * @param {string} path The path of the dead-letter stream.
  * @param {Append} append
  * @param {import("./attempts.js").Checkpoint} checkpoint
- * @param {import("./cluster.js").RequestOptions} options
+ * @param {import("../cluster.js").RequestOptions} options
  */
 export async function writeDeadLetter(cluster, path, append, checkpoint, options) {
   const id = `${append.nextOffset}:${checkpoint.processed}:${checkpoint.checksum}`;

@@ -83,8 +83,10 @@ export declare class StreamAttempts {
      * @param {PendingStream} stream
      */
     constructor(claim: import("./claim.js").Claim, stream: PendingStream);
-    /** The next message's failures if a worker was lost during its last attempt, and otherwise 0. */
-    get suspicion(): number;
+    /** Whether a worker was lost during the next message's last attempt. */
+    get wasLost(): boolean;
+    /** Whether the next attempt must be the worker's only one, to show if the message causes the crashes. */
+    get mustRunAlone(): boolean;
     /**
      * Process messages for one turn, and store the cursor.
      * @returns {Promise<boolean>} Whether the stream needs another turn.

@@ -28,21 +28,21 @@ export declare class WebhookVerificationError extends Error {
 export declare class WebhookReceiver {
     #private;
     /**
-     * @param {import("./cluster.js").Cluster} cluster
+     * @param {import("../cluster.js").Cluster} cluster
      * @param {string | string[]} subscriptions The IDs to accept. Others may belong to other users of the cluster.
      */
-    constructor(cluster: import("./cluster.js").Cluster, subscriptions: string | string[]);
+    constructor(cluster: import("../cluster.js").Cluster, subscriptions: string | string[]);
     /**
      * Verify a request, and process its messages with the retries and dead letters of `runWorker`. After half a second,
-     * the remaining work is left to the next request.
+     * the remaining work is left to the next request. Each request has its own slots.
      * @param {Request} request A request whose body has not been read.
-     * @param {import("./claim.js").Handler} handler
-     * @param {import("./claim.js").WorkOptions & {leaseMs?: number}} [options] `leaseMs` is the subscription's lease
+     * @param {import("./options.js").Handler} handler
+     * @param {import("./options.js").WorkOptions & {leaseMs?: number}} [options] `leaseMs` is the subscription's lease
      *   duration. It applies only if another server omits it from the request.
      * @returns {Promise<Response>} The response to send: 204, 401 if the verification fails, or 503 if the cluster should
      *   send the work again.
      */
-    handle(request: Request, handler: import("./claim.js").Handler, options?: import("./claim.js").WorkOptions & {
+    handle(request: Request, handler: import("./options.js").Handler, options?: import("./options.js").WorkOptions & {
         leaseMs?: number;
     }): Promise<Response>;
     /**
@@ -50,7 +50,7 @@ export declare class WebhookReceiver {
      * @param {Request} request A request whose body has not been read.
      * @returns {Promise<Wake>}
      * @throws {WebhookVerificationError} Respond with 401.
-     * @throws {import("./cluster.js").ClusterError} The keys could not be fetched. Respond with 503.
+     * @throws {import("../cluster.js").ClusterError} The keys could not be fetched. Respond with 503.
      */
     verify(request: Request): Promise<Wake>;
 }

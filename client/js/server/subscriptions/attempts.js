@@ -3,8 +3,20 @@
 //
 // The worker stores a checkpoint before each attempt, which also acknowledges the previous message. If the message
 // kills the process, the next worker finds the attempt still running, and counts it as a failure.
+//
+// A crash counts against every message in flight, so it proves nothing about one of them. A message is therefore
+// dead-lettered for a crash only if it ran alone. With T = max(2, maxAttempts - 1):
+//
+//   Last failure    Failures       Next step
+//   A lost worker   fewer than T   An ordinary attempt
+//   A lost worker   T              An attempt, alone
+//   A lost worker   more than T    The dead letter
+//   Any other       maxAttempts    The dead letter
+//
+// Only the loss of an attempt that ran alone raises the count beyond T.
+
+import { ClusterError } from "../cluster.js";
 import { Append, writeDeadLetter } from "./appends.js";
-import { ClusterError } from "./cluster.js";
 
 /** The time after which a stream starts no further message while other streams wait. */
 const TURN_MS = 250;
@@ -63,15 +75,29 @@ export class StreamAttempts {
     }
     claim.unsent.delete(this.path);
     if (checkpoint.running) {
-      const failures = checkpoint.failures + 1;
+      const isCounted = this.mustRunAlone || checkpoint.failures < this.#isolationFailures;
+      const failures = checkpoint.failures + (isCounted ? 1 : 0);
       this.#cursor.checkpoint = { ...checkpoint, running: false, failures, error: WORKER_LOST };
     }
   }
 
-  /** The next message's failures if a worker was lost during its last attempt, and otherwise 0. */
-  get suspicion() {
-    const { error, failures } = this.#cursor.checkpoint;
-    return error === WORKER_LOST ? failures : 0;
+  /** Whether a worker was lost during the next message's last attempt. */
+  get wasLost() {
+    return this.#cursor.checkpoint.error === WORKER_LOST;
+  }
+
+  /** Whether the next attempt must be the worker's only one, to show if the message causes the crashes. */
+  get mustRunAlone() {
+    return this.wasLost && this.#cursor.checkpoint.failures === this.#isolationFailures;
+  }
+
+  get #isolationFailures() {
+    return Math.max(2, this.#claim.options.maxAttempts - 1);
+  }
+
+  get #isExhausted() {
+    const { failures } = this.#cursor.checkpoint;
+    return this.wasLost ? failures > this.#isolationFailures : failures >= this.#claim.options.maxAttempts;
   }
 
   get #hasWork() {
@@ -84,13 +110,13 @@ export class StreamAttempts {
    * @throws {ClusterError} A request has failed. A later claim hands out the stream again.
    */
   async serveTurn() {
-    const isSuspect = this.suspicion > 0;
+    const isAlone = this.mustRunAlone;
     let append = this.#hasWork ? await this.#readAppend() : undefined;
     const endMs = performance.now() + TURN_MS;
     while (append && !this.#claim.signal.aborted) {
       const offset = this.#cursor.offset;
       await this.#processMessage(append);
-      if (!this.#hasWork || isSuspect || performance.now() >= endMs) break;
+      if (!this.#hasWork || isAlone || performance.now() >= endMs) break;
       if (this.#cursor.offset !== offset) append = await this.#readAppend();
     }
     if (this.#claim.unsent.has(this.path)) await this.#claim.store(this.path, this.#cursor);
@@ -101,11 +127,10 @@ export class StreamAttempts {
   async #processMessage(append) {
     const { checksum, dead_letters } = this.#cursor.checkpoint;
     if (checksum !== append.checksum) this.#record({ ...NO_CHECKPOINT, checksum: append.checksum, dead_letters });
-    const { processed, failures } = this.#cursor.checkpoint;
-    if (processed >= append.messageCount) {
+    if (this.#cursor.checkpoint.processed >= append.messageCount) {
       this.#succeed(append); // An operator has skipped the append's last message.
-    } else if (failures >= this.#claim.options.maxAttempts && this.suspicion !== 1) {
-      await this.#deadLetter(append); // A single crash may have another cause, so it never leads here.
+    } else if (this.#isExhausted) {
+      await this.#deadLetter(append);
     } else {
       await this.#attempt(append);
     }
@@ -246,8 +271,9 @@ export class StreamAttempts {
   async #read(offset) {
     const { cluster, requestOptions } = this.#claim;
     const query = { offset, limit: "1", paged: "true" };
-    const response = await cluster.request("GET", this.path, { ...requestOptions, query });
-    return new Append(response.headers, new Uint8Array(await response.arrayBuffer()));
+    const { headers, body } = await cluster.send("GET", this.path, { ...requestOptions, query });
+    // The body may be a Node.js `Buffer`, whose `slice` does not copy.
+    return new Append(headers, new Uint8Array(body));
   }
 
   /** @param {number} failures */

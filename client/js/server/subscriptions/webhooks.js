@@ -1,7 +1,12 @@
 // Verification and processing of the webhook requests that subscriptions send (PROTOCOL 7.1).
-import { Claim, REQUEST_TIMEOUT_MS, resolveOptions, subscriptionUrl } from "./claim.js";
-import { ClusterError } from "./cluster.js";
-import { decodeBase64Url } from "./encoding.js";
+
+import { ClusterError } from "../cluster.js";
+import { decodeBase64Url } from "../encoding.js";
+import { Claim } from "./claim.js";
+import { resolveOptions } from "./options.js";
+import { OwnerRotation } from "./owner-rotation.js";
+import { BRIEF, REQUEST_TIMEOUT_MS, subscriptionUrl } from "./requests.js";
+import { SlotAllocator } from "./slots.js";
 
 const SIGNATURE = /^t=([0-9]{1,12}),kid=([^,]+),ed25519=([A-Za-z0-9_-]{86})$/;
 /** The maximum difference between a signature's timestamp and the local clock. It limits replay attacks. */
@@ -39,7 +44,7 @@ export class WebhookReceiver {
   #fetchedMs = -Infinity;
 
   /**
-   * @param {import("./cluster.js").Cluster} cluster
+   * @param {import("../cluster.js").Cluster} cluster
    * @param {string | string[]} subscriptions The IDs to accept. Others may belong to other users of the cluster.
    */
   constructor(cluster, subscriptions) {
@@ -49,10 +54,10 @@ export class WebhookReceiver {
 
   /**
    * Verify a request, and process its messages with the retries and dead letters of `runWorker`. After half a second,
-   * the remaining work is left to the next request.
+   * the remaining work is left to the next request. Each request has its own slots.
    * @param {Request} request A request whose body has not been read.
-   * @param {import("./claim.js").Handler} handler
-   * @param {import("./claim.js").WorkOptions & {leaseMs?: number}} [options] `leaseMs` is the subscription's lease
+   * @param {import("./options.js").Handler} handler
+   * @param {import("./options.js").WorkOptions & {leaseMs?: number}} [options] `leaseMs` is the subscription's lease
    *   duration. It applies only if another server omits it from the request.
    * @returns {Promise<Response>} The response to send: 204, 401 if the verification fails, or 503 if the cluster should
    *   send the work again.
@@ -66,7 +71,7 @@ export class WebhookReceiver {
       const worker = { cluster: this.#cluster, subscription, handler, options: resolved, unsent: new Map() };
       const leaseMs = wake.lease_ttl_ms ?? options.leaseMs ?? DEFAULT_LEASE_MS;
       const grant = { ...wake, token: wake.callback_token, lease_ttl_ms: leaseMs };
-      await new Claim(worker, grant).run();
+      await new Claim(worker, grant).run(new SlotAllocator(resolved.concurrency, new OwnerRotation()));
       return new Response(null, { status: 204 });
     } catch (error) {
       if (error instanceof WebhookVerificationError) return new Response(error.message, { status: 401 });
@@ -80,7 +85,7 @@ export class WebhookReceiver {
    * @param {Request} request A request whose body has not been read.
    * @returns {Promise<Wake>}
    * @throws {WebhookVerificationError} Respond with 401.
-   * @throws {import("./cluster.js").ClusterError} The keys could not be fetched. Respond with 503.
+   * @throws {import("../cluster.js").ClusterError} The keys could not be fetched. Respond with 503.
    */
   async verify(request) {
     if (request.bodyUsed) throw new TypeError("the signature covers the raw body; pass the request before reading it");
@@ -113,7 +118,7 @@ export class WebhookReceiver {
     if (!this.#subscriptions.includes(shortId)) return false;
     try {
       const url = subscriptionUrl(this.#cluster, shortId);
-      const response = await this.#cluster.request("GET", url, { timeoutMs: REQUEST_TIMEOUT_MS });
+      const response = await this.#cluster.request("GET", url, { query: BRIEF, timeoutMs: REQUEST_TIMEOUT_MS });
       if ((await response.json()).id !== fullId) return false;
     } catch (error) {
       if (error instanceof ClusterError && (error.status === 403 || error.status === 404)) return false;

@@ -1,0 +1,84 @@
+// Subscriptions, and the workers that claim their work (PROTOCOL 6, 7.2).
+import { ClusterError, createJsonStream } from "../cluster.js";
+import { ClaimPool } from "./claim-pool.js";
+import { subscriptionUrl } from "./requests.js";
+
+/**
+ * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal}} WorkerOptions Other workers see
+ *   `name` as the lease holder. `signal` stops the worker: it aborts `work.signal`, waits for the handler calls, and
+ *   releases the leases. A call that then throws does not count as a failure.
+ */
+
+/**
+ * @typedef {object} SubscriptionOptions
+ * @property {string} [pattern] A glob over stream paths: `*` matches one segment, and `**` any number of segments.
+ * @property {string[]} [streams] Paths to link explicitly. The streams need not exist yet.
+ * @property {string} [webhook] The URL to notify of new data. Without it, `runWorker` claims the work.
+ * @property {string} [wakeStream] The stream that notifies workers. The default is `wakes/ID`.
+ * @property {number} [leaseMs] How long a lease lasts without a heartbeat. The default is 30 seconds.
+ */
+
+/**
+ * Create a subscription and its wake stream, or confirm that an identical one exists. Data that the streams already
+ * hold counts as acknowledged.
+ * @param {import("../cluster.js").Cluster} cluster
+ * @param {string} id
+ * @param {SubscriptionOptions} options
+ * @throws {ClusterError} An option is invalid, a scope is missing, the subscription exists with other options, or it is
+ *   suspended and the caller may not resume it.
+ */
+export async function createSubscription(cluster, id, options) {
+  const { pattern, streams, webhook, wakeStream = `wakes/${id}`, leaseMs } = options;
+  const url = subscriptionUrl(cluster, id);
+  const delivery = webhook
+    ? { type: "webhook", webhook: { url: webhook } }
+    : { type: "pull-wake", wake_stream: wakeStream };
+  if (!webhook) {
+    try {
+      await createJsonStream(cluster, wakeStream);
+    } catch (error) {
+      // The `wake` scope suffices for a stream that someone else has created.
+      if (!(error instanceof ClusterError && error.status === 403)) throw error;
+    }
+  }
+  const body = JSON.stringify({ ...delivery, pattern, streams, lease_ttl_ms: leaseMs });
+  const response = await cluster.request("PUT", url, { body });
+  const info = await response.json();
+  if (info.status === "suspended") {
+    const problem = `subscription "${id}" is suspended, and this credential cannot resume it`;
+    const fix = "repeat the create with a token that has the subject of its creator, or the admin scope";
+    throw new ClusterError(`${problem}; ${fix}`, { status: 409, code: "SUBSCRIPTION_SUSPENDED" });
+  }
+}
+
+/**
+ * Call a handler for each message of a subscription, in order within each stream and concurrently across streams.
+ *
+ * Delivery is at least once. A message whose handler throws, times out or kills the process is retried, and finally
+ * moved to the stream `PATH.dead-letters/ID`. The worker waits out any outage of the cluster.
+ * @param {import("../cluster.js").Cluster} cluster
+ * @param {string} subscription The subscription's ID.
+ * @param {import("./options.js").Handler} handler
+ * @param {WorkerOptions} [options]
+ * @returns {Promise<void>} Resolves when the worker has stopped.
+ * @throws {ClusterError} The subscription or its wake stream does not exist, or the token is invalid or lacks a scope.
+ */
+export async function runWorker(cluster, subscription, handler, options = {}) {
+  await new ClaimPool(cluster, { subscription }, handler, options).run();
+}
+
+/**
+ * Call a handler like `runWorker`, for all subscriptions of a wake stream, including those that are created later.
+ *
+ * The subscriptions share the `concurrency` slots. A free slot goes to the owner that was served longest ago, and then
+ * to its subscription that was served longest ago. The pool skips a subscription that its token may not claim.
+ * @param {import("../cluster.js").Cluster} cluster
+ * @param {string} wakeStream The wake stream's path.
+ * @param {import("./options.js").Handler} handler
+ * @param {WorkerOptions} [options]
+ * @returns {Promise<void>} Resolves when the pool has stopped.
+ * @throws {ClusterError} The wake stream does not exist or is closed, or the token is invalid or lacks a scope.
+ */
+export async function runWorkerPool(cluster, wakeStream, handler, options = {}) {
+  await new ClaimPool(cluster, { wakeStream }, handler, options).run();
+}

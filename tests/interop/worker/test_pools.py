@@ -1,0 +1,157 @@
+"""The same scenarios for ``Worker.run`` and ``runWorkerPool``, with real processes."""
+
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.interop.worker.pools import running_pools
+from tests.support import npm
+from tests.support.cluster_process import kill, running_cluster
+from tests.support.server_process import LOOPBACK, running_server
+
+pytestmark = [pytest.mark.nightly(part="interop"), pytest.mark.loop("asyncio", timeout_s=180)]
+
+HERE = Path(__file__).parent
+SHORT_LEASE_S = 3
+
+
+@pytest.fixture(scope="module")
+def server():
+    with running_server("--in-memory") as node:
+        yield node
+
+
+@pytest.fixture(scope="module", params=["python", "javascript"])
+def connect(request) -> Iterator:
+    """Yield a function that takes the gRPC targets and the URLs of a cluster, and returns ``running_pools``."""
+    if request.param == "python":
+        script = str(HERE / "pool_worker.py")
+        yield lambda targets, _: running_pools(targets, [sys.executable, script, ",".join(targets)])
+        return
+    with npm.workspace(HERE / "pool_worker.mjs") as folder:
+        script = str(folder / "pool_worker.mjs")
+        yield lambda targets, urls: running_pools(targets, [*npm.commands()[0], script, ",".join(urls)])
+
+
+@pytest.fixture
+def open_pools(server, connect):
+    return connect([f"{LOOPBACK}:{server.ports['grpc']}"], [server.url])
+
+
+def list_runs(tenants: str, count: int) -> list[str]:
+    return [f"{tenant}/{number}" for tenant in tenants for number in range(count)]
+
+
+async def test_subscriptions_share_slots(open_pools):
+    async with open_pools as pools:
+        await pools.subscribe(*"abc")
+        await pools.submit(*list_runs("abc", 3))
+        await pools.add_worker(4)
+        for count in (4, 4, 4, 4, 4, 4, 3, 2, 1):
+            await pools.wait_until(lambda count=count: len(pools.running) == count)
+            await pools.finish_next()
+        assert sorted(run.path for run in pools.starts) == list_runs("abc", 3)
+
+
+async def test_slow_tenant_does_not_block_free_slots(open_pools):
+    async with open_pools as pools:
+        await pools.subscribe("a", "b")
+        await pools.add_worker(3)
+        for path in ("a/slow", "b/0", "a/later"):
+            await pools.submit(path)
+            await pools.wait_until(lambda path=path: path in pools.running)
+        assert pools.starts[-1].others == {"a/slow", "b/0"}
+
+
+async def test_messages_of_lost_worker_run_first_and_concurrently(open_pools):
+    async with open_pools as pools:
+        await pools.subscribe("a", lease_s=SHORT_LEASE_S)
+        await pools.submit("a/x", "a/y")
+        worker = await pools.add_worker(2)
+        await pools.wait_until(lambda: len(pools.running) == 2)
+        await pools.kill(worker)
+        await pools.submit(*list_runs("a", 4))
+        await pools.add_worker(2)
+        await pools.wait_until(lambda: len(pools.running) == 2)
+        assert {path: run.attempt for path, run in pools.running.items()} == {"a/x": 2, "a/y": 2}
+
+
+@pytest.mark.parametrize(("max_attempts", "shared_crashes"), [(1, 2), (2, 2), (5, 4)])
+async def test_crashing_message_is_the_only_dead_letter(open_pools, max_attempts, shared_crashes):
+    async with open_pools as pools:
+        await pools.subscribe("a", "b", lease_s=SHORT_LEASE_S)
+        await pools.submit("a/0", "a/culprit", "b/0")
+        for _ in range(shared_crashes):
+            worker = await pools.add_worker(10, max_attempts)
+            await pools.wait_until(lambda: len(pools.running) == 3)
+            await pools.kill(worker)
+        pools.starts.clear()
+
+        worker = await pools.add_worker(10, max_attempts)
+        for _ in range(3):
+            await pools.wait_until(lambda: pools.running)
+            if "a/culprit" in pools.running:
+                await pools.kill(worker)
+                worker = await pools.add_worker(10, max_attempts)
+            else:
+                await pools.finish_next()
+        assert {run.path: run.others for run in pools.starts} == {"a/0": set(), "a/culprit": set(), "b/0": set()}
+
+        await pools.client.stream(f"{pools.prefix}a/culprit", content_type="application/json").append(b"2")
+        await pools.wait_until(lambda: pools.running)
+        assert pools.running["a/culprit"].attempt == 1
+        assert await pools.count_dead_letters("a") == {"a/0": 0, "a/culprit": 1}
+        assert await pools.count_dead_letters("b") == {"b/0": 0}
+
+
+async def test_worker_gives_up_all_backlogs_but_one(open_pools):
+    async with open_pools as pools:
+
+        def list_mixed_runs():
+            """Return the runs of the workers that serve several subscriptions."""
+            held = {(run.worker, run.path[0]) for run in pools.running.values()}
+            counts = Counter(worker for worker, _ in held)
+            return [run.path for run in pools.running.values() if counts[run.worker] > 1]
+
+        async def replace_run(path):
+            count = len(pools.starts)
+            pools.finish(path)
+            await pools.wait_until(lambda: len(pools.starts) > count)
+
+        await pools.subscribe(*"abc")
+        await pools.submit(*list_runs("abc", 50))
+        await pools.add_worker(6)
+        await pools.wait_until(lambda: len(pools.running) == 6)
+        for _ in range(12):  # Without the rule, each subscription would now keep two slots.
+            await replace_run(next(iter(pools.running)))
+        await pools.add_worker(6)
+        await pools.add_worker(6)
+        while len(pools.running) < 18:
+            assert len(pools.finished) < 100
+            await pools.wait_until(lambda: list_mixed_runs() or len(pools.running) == 18)
+            if mixed := list_mixed_runs():
+                await replace_run(mixed[0])
+        assert Counter(run.worker for run in pools.running.values()) == {0: 6, 1: 6, 2: 6}
+
+
+async def test_no_run_is_in_two_workers_on_two_shards_through_leader_kills(connect):
+    with running_cluster(shards=2) as cluster:
+        async with connect(cluster.targets, cluster.urls) as pools:
+            await pools.subscribe(*"abcd")
+            prefixes = [pools.prefix + run for run in list_runs("abcd", 4)]
+            paths = {cluster.path_on(shard, name).removeprefix(pools.prefix) for name in prefixes for shard in (0, 1)}
+            for tenants in ("ab", "cd"):  # The first worker is full when the other subscriptions get work.
+                await pools.submit(*(path for path in paths if path[0] in tenants))
+                count = len(pools.running) + 4
+                await pools.add_worker(4)
+                await pools.wait_until(lambda count=count: len(pools.running) == count)
+            for shard in (0, 1):
+                await pools.wait_until(lambda: pools.running)
+                kill(cluster.shard_pids(shard)[cluster.leader(shard)])
+                await pools.finish_next()
+            while pools.finished != paths:
+                await pools.finish_next()
+            assert {run.attempt for run in pools.starts} == {1}
