@@ -2,17 +2,22 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Sequence
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from typing import Any, Protocol, TypeVar
 
-from durable_streams_client import Client, sync
+from durable_streams_client import Client, WorkItem, sync
 from durable_streams_client.streams.stream import Stream
 
 T = TypeVar("T")
 Job = Coroutine[Any, Any, int]
 """A writer or a reader, which returns its number of messages."""
 CONTENT_TYPE = "application/octet-stream"
+OnMessage = Callable[[str, bytes], None]
+"""A function that receives a stream's name and one of its messages."""
+QUEUE = "queue"
+FETCH_MESSAGES = 100
 
 
 class MessageClient(Protocol):
@@ -32,6 +37,14 @@ class MessageClient(Protocol):
 
     def follow(self, stream: Any) -> AsyncGenerator[bytes]:
         """Yield a stream's data from its start, in chunks of whole messages."""
+
+    async def create_queue(self) -> None:
+        """Create a queue of the later messages of all streams."""
+        raise NotImplementedError
+
+    async def drain_queue(self, on_message: OnMessage, concurrency: int) -> None:
+        """Process each stream's messages in order. Wait for each acknowledgement before the stream's next message."""
+        raise NotImplementedError
 
     async def wait(self, acknowledgement: Any) -> None:
         await acknowledgement
@@ -72,6 +85,16 @@ class AsyncioClient(MessageClient):
         async with stream.consume() as consumer:
             async for data in consumer.iter_bytes():
                 yield data
+
+    async def create_queue(self) -> None:
+        await self._client.subscription(self._prefix).create(f"{self._prefix}/*")
+
+    async def drain_queue(self, on_message: OnMessage, concurrency: int) -> None:
+        async def handle(work: WorkItem) -> None:
+            on_message(work.path, work.data)
+
+        async with self._client.subscription(self._prefix).worker(idle_s=0) as worker:
+            await worker.run(handle, concurrency=concurrency)
 
 
 class BlockingClient(MessageClient):
@@ -167,3 +190,21 @@ class JetStreamClient(MessageClient):
                 yield received.data
         finally:
             await subscription.unsubscribe()
+
+    async def create_queue(self) -> None:
+        await self._context.add_consumer(self._prefix, durable_name=QUEUE, ack_policy="explicit")
+
+    async def drain_queue(self, on_message: OnMessage, concurrency: int) -> None:
+        async def process(messages: list[Any]) -> None:
+            for message in messages:
+                on_message(message.subject, message.data)
+                await message.ack_sync(timeout=30)
+
+        subscription = await self._context.pull_subscribe_bind(QUEUE, self._prefix)
+        remaining = (await subscription.consumer_info()).num_pending
+        while remaining:
+            by_subject = defaultdict(list)
+            for message in await subscription.fetch(min(remaining, FETCH_MESSAGES * concurrency), timeout=30):
+                by_subject[message.subject].append(message)
+                remaining -= 1
+            await asyncio.gather(*map(process, by_subject.values()))

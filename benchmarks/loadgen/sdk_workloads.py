@@ -5,13 +5,14 @@ duplicated or reordered, and knows when to stop.
 """
 
 import argparse
+import asyncio
 import contextlib
 import dataclasses
 import json
 import subprocess
 import sys
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 
 import uvloop
@@ -47,7 +48,7 @@ class Load:
     window: int
     """The maximum number of messages that a producer has in flight."""
     stored: int
-    """The number of messages that ``fill`` stores for ``replay``."""
+    """The number of messages that ``fill`` stores for ``replay``, or that ``worker`` processes."""
 
 
 def generate_until(deadline: float) -> Iterator[bytes]:
@@ -173,7 +174,27 @@ async def replay(client: MessageClient, load: Load) -> Measurement:
     return await _measure(run())
 
 
-WORKLOADS = {workload.__name__: workload for workload in (acknowledged, delivered, pipelined, fill, replay)}
+async def worker(client: MessageClient, load: Load) -> Measurement:
+    """Store a backlog in ``writers`` streams, with one append per message, and time the worker that processes it."""
+    streams = [await client.open(str(index)) for index in range(load.writers)]
+    await client.create_queue()
+    messages = [MESSAGE % number for number in range(max(1, load.stored // load.writers))]
+    appends = [(stream, message) for message in messages for stream in streams]
+    for start in range(0, len(appends), load.window):
+        await asyncio.gather(*(client.append(*append) for append in appends[start : start + load.window]))
+    received: dict[str, list[bytes]] = defaultdict(list)
+
+    async def run() -> int:
+        await client.drain_queue(lambda name, message: received[name].append(message), load.writers)
+        return len(appends)
+
+    result = await _measure(run())
+    if list(received.values()) != [messages] * load.writers:
+        raise LoadError("a worker lost, duplicated or reordered a message")
+    return result
+
+
+WORKLOADS = {workload.__name__: workload for workload in (acknowledged, delivered, pipelined, fill, replay, worker)}
 
 
 def run_load(system: str, targets: Sequence[str], load: Load) -> Measurement:

@@ -44,6 +44,7 @@ GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
     "seek": seek_rows.seek,
     "fan-out": read_rows.fan_out,
     "sdk": sdk_rows.sdk,
+    "worker": sdk_rows.worker,
 }
 TARGET_GROUPS = ("throughput", "latency", "large", "small")
 """The groups that ``--rows targets`` selects."""

@@ -15,6 +15,8 @@ STORED_MESSAGES = 200_000
 REQUIRED_RATIOS = {"acknowledged": 0.8, "delivered": 1.0}
 """The required rate of the asyncio API over gRPC, relative to the peer's."""
 GOAL_RATIO = 2.0
+BACKLOGS = {1: 1_000, 40: 8_000}
+"""The number of messages in a worker's backlog, by the number of its streams."""
 
 
 def _find_targets(testbed: Testbed, name: str) -> list[str]:
@@ -57,3 +59,17 @@ def sdk(testbed: Testbed) -> Iterator[Row]:
         if workload in REQUIRED_RATIOS:
             targets.append(Target(Bound(REQUIRED_RATIOS[workload], PEER), Bound(GOAL_RATIO, PEER), system="sdk-grpc"))
         yield Row(f"sdk, {workload}", title, "messages/s", trials, targets, baseline=PEER)
+
+
+def worker(testbed: Testbed) -> Iterator[Row]:
+    """Yield the rate at which a subscription worker and a pull consumer process and acknowledge a backlog."""
+
+    def measure(name: str, streams: int) -> Measurement:
+        stored = testbed.scaled(BACKLOGS[streams])
+        load = Load("worker", uuid.uuid4().hex, testbed.settings.seconds, streams, PRODUCER_WINDOW, stored)
+        return run_load(name, _find_targets(testbed, name), load)
+
+    for streams in BACKLOGS:
+        source = "one stream" if streams == 1 else f"{streams} streams"
+        trials = testbed.trials(["sdk-grpc", PEER], functools.partial(measure, streams=streams))
+        yield Row(f"worker, {source}", f"A worker with a backlog in {source}", "messages/s", trials, baseline=PEER)
