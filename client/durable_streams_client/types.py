@@ -675,6 +675,16 @@ class SubscriptionLeaseGrant:
 
 
 @dataclass(frozen=True, slots=True)
+class AckResult:
+    """The response to a worker's acknowledgements."""
+
+    has_pending: bool
+    """Whether the lease has ended with work still pending."""
+    is_confirmed: bool
+    """Whether each running checkpoint is now the cursor of an existing stream. Other servers never confirm that."""
+
+
+@dataclass(frozen=True, slots=True)
 class StreamAck:
     """An acknowledgement of all data in a stream before an offset."""
 

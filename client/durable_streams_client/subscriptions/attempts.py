@@ -104,6 +104,8 @@ class StreamAttempts:
         self.path = path
         self._page: Page | None = None
         """The current append, with one body per message."""
+        self._needs_confirmation = False
+        """Whether the current append was read ahead, and may have been deleted since."""
         self._offset = lease.remaining[path].offset
         self._checkpoint = lease.remaining[path].checkpoint
         self._isolation_failures = max(2, policy.max_attempts - 1)
@@ -182,8 +184,14 @@ class StreamAttempts:
         self._record(self._checkpoint)
 
     async def _read_append(self) -> Page | None:
-        if (page := await self._lease.read(self.path)) is None:
+        lease = self._lease
+        page = await lease.read_ahead.take(lease.remaining[self.path], len(lease.remaining))
+        self._needs_confirmation = page is not None
+        if page is None and self.path in lease.remaining:
+            page = await lease.read(self.path)
+        if page is None:
             return None
+        lease.read_ahead.record_append(self.path, page)
         checksum = zlib.crc32(page.next_offset.encode() + page.data) >> 1 or 1
         if checksum != self._checkpoint.checksum:
             self._checkpoint = Checkpoint(checksum, dead_letters=self._checkpoint.dead_letters)
@@ -199,7 +207,11 @@ class StreamAttempts:
         is_stored = False
         try:
             await self._lease.flush(self.path)
-            is_stored = self.path in self._lease.remaining
+            if self._needs_confirmation and not self._lease.read_ahead.is_confirmed(self.path):
+                self.drop_append()
+            else:
+                self._needs_confirmation = False
+                is_stored = self.path in self._lease.remaining
         finally:
             if not is_stored:
                 self.cancel()

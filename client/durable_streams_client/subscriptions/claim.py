@@ -42,7 +42,8 @@ class Claim:
         """
         timeout_s = self._session.timeout(timeout_s)
         acks = [StreamAck(path, offset) for path, offset in offsets.items()]
-        return await self._session.transport.subscriptions.ack(self._lease, acks, timeout_s, done=done)
+        result = await self._session.transport.subscriptions.ack(self._lease, acks, timeout_s, done=done)
+        return result.has_pending
 
     async def release(self, *, timeout_s: float | None = None) -> None:
         """End the lease without acknowledging anything, so that another worker is woken.

@@ -20,6 +20,7 @@ from durable_streams_client.errors import (
 )
 from durable_streams_client.streams.keep_alive import KeepAlive
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.subscriptions.read_ahead import ReadAhead
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, Offset, Page, PendingStream, StreamAck, SubscriptionLeaseGrant
@@ -41,6 +42,7 @@ class SubscriptionLeaseKeeper:
     Attributes:
         ref: The lease.
         remaining: By path, the streams that still have data to process.
+        read_ahead: The buffered appends of those streams.
         lost: Set when another worker may hold the lease.
         retry_at_s: By subscription, path and offset, the loop time at which each of this lease's backoffs ends.
         is_stalled: Whether the event loop was blocked for long enough to lose the lease before the last heartbeat.
@@ -55,6 +57,7 @@ class SubscriptionLeaseKeeper:
         self.remaining: dict[str, PendingStream] = {}
         self._keep_alives: dict[str, KeepAlive] = {}
         """By path, the TTL renewals of the streams in progress. An expiry would delete their unprocessed messages."""
+        self.read_ahead = ReadAhead(session)
         self._unsent = unsent
         self._add_streams(grant.streams)
         self._renewed_s = loop_time()
@@ -122,6 +125,7 @@ class SubscriptionLeaseKeeper:
 
     def _drop_stream(self, path: str) -> None:
         self.remaining.pop(path, None)
+        self.read_ahead.drop(path)
         if keep_alive := self._keep_alives.pop(path, None):
             keep_alive.stop()
 
@@ -241,12 +245,14 @@ class SubscriptionLeaseKeeper:
     async def _send_ack(self, acks: list[StreamAck], *, done: bool, timeout_s: float | None = None) -> bool:
         sent_s = loop_time()
         timeout_s = self._session.timeout(timeout_s)
-        has_pending = await self._session.transport.subscriptions.ack(self.ref, acks, timeout_s, done=done)
+        result = await self._session.transport.subscriptions.ack(self.ref, acks, timeout_s, done=done)
         self._renewed_s = max(self._renewed_s, sent_s)
         for ack in acks:
             if self._unsent.get(ack.path) is ack:
                 del self._unsent[ack.path]
-        return has_pending
+            if ack.checkpoint.running:
+                self.read_ahead.record_start(ack.path, is_confirmed=result.is_confirmed)
+        return result.has_pending
 
     async def _send_heartbeats(self) -> None:
         wait_s = interval_s = self._lease_s / HEARTBEATS_PER_LEASE

@@ -9,6 +9,7 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.live_read import LiveRead
 from durable_streams_client.types import (
     UNBOUNDED,
+    AckResult,
     AppendRequest,
     AppendResult,
     CreateRequest,
@@ -86,8 +87,8 @@ class SubscriptionTransport(Protocol):
 
     async def ack(
         self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], timeout_s: float, *, done: bool
-    ) -> bool:
-        """Acknowledge offsets, and renew or end the lease. Return whether it ended with work still pending."""
+    ) -> AckResult:
+        """Acknowledge offsets, and renew or end the lease."""
         ...
 
     async def release(self, lease: SubscriptionLeaseRef, timeout_s: float) -> None:
@@ -171,6 +172,13 @@ class Transport(Protocol):
         self, path: str, offset: Offset, max_bytes: int, timeout_s: float, bounds: ReadBounds = UNBOUNDED
     ) -> Page:
         """Read one page. If ``max_bytes`` is 0, the server chooses its size."""
+        ...
+
+    async def split_page(self, path: str, page: Page, timeout_s: float) -> Sequence[bytes]:
+        """Return the body of each append in a page of up to 500 messages, or nothing if they cannot be told apart.
+
+        Only this project's servers support it.
+        """
         ...
 
     def follow(

@@ -1,7 +1,6 @@
 """Subscription operations over the ``Subscriptions`` gRPC service."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import asdict
 from typing import Any, Literal
 from uuid import uuid4
 
@@ -34,6 +33,8 @@ class GrpcSubscriptions:
     def __init__(self, channel: Channel, invoke: Invoke) -> None:
         self._channel = channel
         self._invoke = invoke
+        self._stubs: dict[str, tuple[grpc.aio.Channel, SubscriptionsStub]] = {}
+        """The current channel of each target, and its stub. Creating a stub takes about as long as a call."""
 
     async def create(self, name: str, spec: types.SubscriptionSpec, timeout_s: float) -> SubscriptionInfo:
         """Call ``CreateSubscription``."""
@@ -97,16 +98,16 @@ class GrpcSubscriptions:
 
     async def ack(
         self, lease: SubscriptionLeaseRef, acks: Sequence[types.StreamAck], timeout_s: float, *, done: bool
-    ) -> bool:
+    ) -> types.AckResult:
         """Call ``Ack``."""
         request = pb.AckRequest(
             lease=_encode_lease(lease),
-            acks=[pb.StreamAck(**asdict(ack)) for ack in acks],
+            acks=map(_encode_ack, acks),
             done=done,
             idempotency_key=uuid4().hex,
         )
         response: pb.AckResponse = await self._call("Ack", request, timeout_s)
-        return response.next_wake
+        return types.AckResult(response.next_wake, response.confirmed)
 
     async def release(self, lease: SubscriptionLeaseRef, timeout_s: float) -> None:
         """Call ``Release``."""
@@ -125,9 +126,13 @@ class GrpcSubscriptions:
             kind = RequestKind.READ
         else:
             kind = RequestKind.DEDUPLICATED_WRITE if getattr(request, "idempotency_key", "") else RequestKind.WRITE
-        return await self._invoke(
-            lambda target: getattr(SubscriptionsStub(self._channel(target)), method), request, timeout_s, kind
-        )
+        return await self._invoke(lambda target: getattr(self._stub(target), method), request, timeout_s, kind)
+
+    def _stub(self, target: str) -> SubscriptionsStub:
+        channel = self._channel(target)
+        if target not in self._stubs or self._stubs[target][0] is not channel:
+            self._stubs[target] = channel, SubscriptionsStub(channel)
+        return self._stubs[target][1]
 
 
 def _encode_lease(lease: SubscriptionLeaseRef) -> pb.SubscriptionLeaseRef:
@@ -136,6 +141,23 @@ def _encode_lease(lease: SubscriptionLeaseRef) -> pb.SubscriptionLeaseRef:
         wake_id=lease.wake_id,
         generation=lease.generation,
         token=lease.token,
+    )
+
+
+def _encode_ack(ack: types.StreamAck) -> pb.StreamAck:
+    checkpoint = encode_checkpoint(ack.checkpoint)
+    return pb.StreamAck(path=ack.path, offset=ack.offset, checkpoint=checkpoint, retry_after_ms=ack.retry_after_ms)
+
+
+def encode_checkpoint(checkpoint: types.Checkpoint) -> pb.Checkpoint:
+    """Encode a checkpoint."""
+    return pb.Checkpoint(
+        checksum=checkpoint.checksum,
+        processed=checkpoint.processed,
+        failures=checkpoint.failures,
+        error=checkpoint.error,
+        running=checkpoint.running,
+        dead_letters=checkpoint.dead_letters,
     )
 
 

@@ -265,6 +265,10 @@ class GrpcTransport:
             else:
                 return codec.decode_page(page)
 
+    async def split_page(self, path: str, page: Page, timeout_s: float) -> Sequence[bytes]:
+        """Return the page's bodies, because ``Read`` keeps them apart."""
+        return page.bodies
+
     def follow(self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED) -> LiveRead:
         """Yield the pages of one read on the ``Follow`` RPC."""
         return self._follower.follow(path, offset, max_bytes, bounds)

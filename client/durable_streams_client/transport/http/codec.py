@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import pairwise
 from typing import Any
 from urllib.parse import quote, urljoin, urlsplit
 
@@ -15,6 +16,7 @@ from durable_streams_client._internal.lengths import (
     MAX_HEADER_LENGTH,
     check_length,
 )
+from durable_streams_client._internal.offsets import count_bytes_between
 from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.types import Token
@@ -375,6 +377,24 @@ def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
     return types.Page(
         bodies, start, end, up_to_date, response.closed, content_type, lag_bytes, stream_id, at_start=at_start
     )
+
+
+def split_page(page: types.Page, response: Response) -> list[bytes]:
+    """Split a page at the offsets in a response to ``view=appends``. Return nothing if the two do not match."""
+    try:
+        ends = [append["nextOffset"] for append in json.loads(response.body)]
+        offsets = [page.offset, *ends[: ends.index(page.next_offset) + 1]]
+        sizes = [count_bytes_between(start, end) for start, end in pairwise(offsets)]
+    except (ValueError, LookupError, TypeError):
+        return []
+    data = b"".join(page.bodies)
+    separator = b"," if page.is_json else b""
+    bodies = []
+    position = 0
+    for size in sizes:
+        bodies.append(data[position : position + size])
+        position += size + len(separator)
+    return bodies if position == len(data) + len(separator) else []
 
 
 def _has_wrong_start(offset: types.Offset, response: Response) -> bool:

@@ -106,14 +106,15 @@ class HttpSubscriptions:
 
     async def ack(
         self, lease: SubscriptionLeaseRef, acks: Sequence[types.StreamAck], timeout_s: float, *, done: bool
-    ) -> bool:
+    ) -> types.AckResult:
         """Send ``POST /subscriptions/NAME/ack``."""
         encoded = [_encode_ack(ack) for ack in acks]
         body = {"wake_id": lease.wake_id, "generation": lease.generation, "acks": encoded, "done": done}
         body["idempotency_key"] = uuid4().hex
         path = f"{_path(lease.subscription)}/ack"
         response = await self._request("POST", path, timeout_s, body, token=lease.token)
-        return bool(json.loads(response.body)["next_wake"])
+        document = json.loads(response.body)
+        return types.AckResult(bool(document["next_wake"]), document.get("confirmed") is True)
 
     async def release(self, lease: SubscriptionLeaseRef, timeout_s: float) -> None:
         """Send ``POST /subscriptions/NAME/release``."""

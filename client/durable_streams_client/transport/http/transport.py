@@ -319,6 +319,11 @@ class HttpTransport:
         params = codec.read_params(offset, bounds)
         return codec.decode_page(params, await self._request("GET", path, loop_time() + timeout_s, params=params))
 
+    async def split_page(self, path: str, page: Page, timeout_s: float) -> Sequence[bytes]:
+        """Send a GET with ``view=appends``."""
+        params = {"offset": page.offset, "view": "appends"}
+        return codec.split_page(page, await self._request("GET", path, loop_time() + timeout_s, params=params))
+
     async def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
     ) -> AsyncGenerator[Page, None]:

@@ -6,6 +6,7 @@ decides which shard executes the request.
 """
 
 from contextlib import suppress
+from functools import lru_cache
 
 import jwt
 
@@ -13,6 +14,7 @@ from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.text import quote_value
 from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.authorization import forbidden
+from durable_streams_cluster.features.subscriptions.signing import MAX_CACHED_TOKENS
 from durable_streams_proto.scopes import TENANTS_PREFIX
 
 SEPARATOR = "~"
@@ -30,11 +32,18 @@ def qualify_by_token(name: str, token: str) -> str:
     """Return the full ID for a request with a worker token. The subscription's shard verifies the token."""
     if not name or len(token) > validation.MAX_TOKEN_BYTES:
         return name
+    subject = _read_subject(token)
+    return subject if subject.partition(SEPARATOR)[2] == name else name
+
+
+@lru_cache(MAX_CACHED_TOKENS)
+def _read_subject(token: str) -> str:
+    """Return the unverified subject of a token, or an empty string if it has none."""
     with suppress(jwt.PyJWTError, ValueError, RecursionError):
         subject = jwt.decode(token, options={"verify_signature": False}).get("sub")
-        if isinstance(subject, str) and subject.isprintable() and subject.partition(SEPARATOR)[2] == name:
+        if isinstance(subject, str) and subject.isprintable():
             return subject
-    return name
+    return ""
 
 
 def check_may_create(name: str, scopes: Scopes) -> None:

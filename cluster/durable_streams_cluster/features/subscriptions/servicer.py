@@ -8,7 +8,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from durable_streams_client import types
-from durable_streams_client.transport.grpc.subscriptions import TYPES, decode_checkpoint
+from durable_streams_client.transport.grpc.subscriptions import TYPES, decode_checkpoint, encode_checkpoint
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.features.subscriptions import namespaces, validation
 from durable_streams_cluster.features.subscriptions.authorization import delegate
@@ -111,7 +111,7 @@ class SubscriptionsServicer:
                     explicit=stream.explicit,
                     acked_offset=stream.offset,
                     tail_offset=stream.tail,
-                    checkpoint=pb.Checkpoint(**asdict(stream.checkpoint)),
+                    checkpoint=encode_checkpoint(stream.checkpoint),
                 )
                 for stream in grant.streams
             ],
@@ -191,7 +191,7 @@ def _encode_info(info: types.SubscriptionInfo) -> pb.SubscriptionInfo:
                 explicit=stream.explicit,
                 acked_offset=stream.offset,
                 backlog_bytes=stream.backlog_bytes,
-                checkpoint=pb.Checkpoint(**asdict(stream.checkpoint)),
+                checkpoint=encode_checkpoint(stream.checkpoint),
             )
             for stream in info.streams
         ],

@@ -12,6 +12,7 @@ import hashlib
 import json
 import logging
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any
 
 import jwt
@@ -40,6 +41,8 @@ REFRESH_INTERVAL_S = 3600.0
 """Interval at which a node reads the key stream and rotates the key if due. It is far below ``PUBLISH_BEFORE_MS``."""
 REFRESH_RETRY_S = 1.0
 """Delay after a failed refresh."""
+MAX_CACHED_TOKENS = 1024
+"""Number of decoded worker tokens that each cache keeps. A worker sends the same token with every message."""
 
 
 class StoredKey(EncodedStruct, frozen=True):
@@ -62,6 +65,7 @@ class Key:
         thumbprint = hashlib.sha256(json.dumps(public_jwk(public_key), separators=(",", ":"), sort_keys=True).encode())
         self.id = f"ds_{base64url(thumbprint.digest())[:22]}"
         self.published = SigningKey(self.id, public_key)
+        self._decode_cached = lru_cache(MAX_CACHED_TOKENS)(self._decode)
 
     def sign_webhook(self, body: bytes, now_s: int) -> str:
         """Return the value of the ``Webhook-Signature`` header."""
@@ -79,15 +83,24 @@ class Key:
         Raises:
             ValueError: This key did not sign the token, or the token has expired.
         """
-        # PyJWT would read the system clock, so expiry is checked below.
+        subscription, generation, expires_s = self._decode_cached(token)
+        if expires_s <= now_s:
+            raise ValueError("the worker token has expired")
+        return subscription, generation
+
+    def _decode(self, token: str) -> tuple[str, int, int]:
+        # PyJWT would read the system clock, so the caller checks the expiry.
         options: Any = dict.fromkeys(("verify_exp", "verify_nbf", "verify_iat"), False)
         try:
             claims: Mapping[str, Any] = jwt.decode(token, self._private.public_key(), [ALGORITHM], options)
-            if claims["exp"] <= now_s:
-                raise ValueError("the worker token has expired")
-            return str(claims["sub"]), int(claims["generation"])
+            return str(claims["sub"]), int(claims["generation"]), int(claims["exp"])
         except (jwt.PyJWTError, KeyError, TypeError) as error:
             raise ValueError("the worker token was not issued by this cluster") from error
+
+
+@lru_cache(MAX_CACHED_TOKENS)
+def _read_key_id(token: str) -> str:
+    return str(jwt.get_unverified_header(token).get("kid", ""))
 
 
 class Keyring:
@@ -141,7 +154,7 @@ class Keyring:
     async def find(self, token: str) -> Key | None:
         """Return the key that a token's header names, without verifying the token."""
         try:
-            key_id = str(jwt.get_unverified_header(token).get("kid", ""))
+            key_id = _read_key_id(token)
         except (jwt.PyJWTError, ValueError):
             return None
         if key_id and key_id not in self._keys_by_id:

@@ -2,7 +2,9 @@
 
 import asyncio
 from random import Random
+from unittest.mock import Mock
 
+import jwt
 import pytest
 
 from durable_streams_cluster.api.interface import StreamInfo
@@ -11,7 +13,9 @@ from durable_streams_cluster.features.subscriptions.signing import (
     PUBLISH_AFTER_MS,
     PUBLISH_BEFORE_MS,
     ROTATION_MS,
+    Key,
     Keyring,
+    StoredKey,
 )
 from durable_streams_cluster.streams.commands import SetWriteMode, WriteMode
 from durable_streams_proto.slots import SIGNING_KEY_STREAM
@@ -140,3 +144,16 @@ async def test_copy_waits_for_shard_0_without_failing_its_task() -> None:
         await asyncio.sleep(10)
         assert isinstance(await router.head(path), StreamInfo)
         copying.cancel()
+
+
+def test_verifies_token_once_but_checks_its_expiry_and_key_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    key, other_key = (Key(StoredKey(bytes([number]) * 32, 0)) for number in (1, 2))
+    token = key.issue_token("sub", 7, 100)
+    decode = Mock(wraps=jwt.decode)
+    monkeypatch.setattr(jwt, "decode", decode)
+    assert key.verify(token, 98) == key.verify(token, 99) == ("sub", 7)
+    with pytest.raises(ValueError, match="expired"):
+        key.verify(token, 100)
+    assert decode.call_count == 1
+    with pytest.raises(ValueError, match="not issued"):
+        other_key.verify(token, 99)

@@ -442,3 +442,25 @@ async def test_every_append_is_delivered_and_wakes_end_whichever_streams_are_wak
             await asyncio.sleep(1)
             for name in followed:
                 assert await process(name) == []
+
+
+@pytest.mark.parametrize("shard", range(3))
+async def test_ack_confirms_attempt_only_while_its_stream_exists(shard: int) -> None:
+    async with running_cluster() as cluster:
+        path = cluster.paths[shard]
+        await cluster.subscribe()
+        await cluster.write(path, 1)
+        offset = await cluster.nodes[shard].tail(path)
+        await cluster.write(path, 2)
+        grant = await cluster.claim()
+        start = {"stream": path, "offset": offset, "checkpoint": {"checksum": 1, "running": True}}
+
+        async def start_attempt() -> Any:
+            return (await cluster.ack(grant, {}, acks=[start], done=False))[1]
+
+        assert await start_attempt() == {"ok": True, "next_wake": False, "confirmed": True}
+        await cluster.deployment.shards[shard].world.streams.submit(Delete(path))
+        assert await start_attempt() == {"ok": True, "next_wake": False}
+        await cluster.write(path, 1)
+        await cluster.write(path, 2)
+        assert await start_attempt() == {"ok": True, "next_wake": False}
