@@ -60,20 +60,19 @@ def build(example: Path) -> None:
         return
     npm = shutil.which("npm")
     if npm is None:
-        sys.exit("building the pages requires Node.js 20 or newer with npm: https://nodejs.org")
+        sys.exit("building the pages requires Node.js 26 or later with npm: https://nodejs.org")
     print("building the pages ...")
     for name in ("durable-streams-cluster", "examples-shared"):
         package = example / "node_modules" / name
         if package.is_dir() and not package.is_symlink():
             shutil.rmtree(package)  # npm does not update its copy of a local package.
-    # Some packages warn that they need Node.js 22, but the examples also work with version 20.
     install = ["install", "--no-package-lock", "--no-audit", "--no-fund", "--loglevel=error"]
     for arguments in (install, ["run", "--silent", "build"]):
         subprocess.run([npm, *arguments], cwd=example, env=os.environ | NEXTJS_VARIABLES, check=True)  # noqa: S603
 
 
 @contextlib.contextmanager
-def run_program(*command: str, **options: Any) -> Iterator["subprocess.Popen[str]"]:
+def run_program(*command: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
     """Run a program in its own session. Ctrl-C then reaches only this process, which stops the rest in order."""
     process = subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True, **options)  # noqa: S603
     try:
@@ -83,12 +82,12 @@ def run_program(*command: str, **options: Any) -> Iterator["subprocess.Popen[str
         process.wait()
 
 
-def run_module(*arguments: str, **options: Any) -> contextlib.AbstractContextManager["subprocess.Popen[str]"]:
+def run_module(*arguments: str, **options: Any) -> contextlib.AbstractContextManager[subprocess.Popen[str]]:
     """Run a Python module with ``run_program``."""
     return run_program(sys.executable, "-m", *arguments, **options)
 
 
-def wait_until_ready(process: "subprocess.Popen[str]") -> list[str]:
+def wait_until_ready(process: subprocess.Popen[str]) -> list[str]:
     """Return the lines that a server prints before its ready line. Exit if the server exits first."""
     lines: list[str] = []
     for line in process.stdout or ():
@@ -132,7 +131,7 @@ def start_model(stack: contextlib.ExitStack) -> None:
 
 def start_cluster(
     stack: contextlib.ExitStack, config: Path, data_dir: Path, nodes: int, shards: int, base_port: int
-) -> "subprocess.Popen[str]":
+) -> subprocess.Popen[str]:
     """Start a cluster, export its addresses to the environment, and return the ``cluster up`` process."""
     print(f"starting the cluster, with its data in {data_dir}/ ...")
     env = {"DURABLE_STREAMS_LOG_LEVEL": "error", **os.environ}
@@ -171,14 +170,14 @@ def start_postgres(stack: contextlib.ExitStack, schema: Path) -> str:
     return shlex.join(psql)
 
 
-def start_connector(stack: contextlib.ExitStack, config: Path) -> "subprocess.Popen[str]":
+def start_connector(stack: contextlib.ExitStack, config: Path) -> subprocess.Popen[str]:
     """Start the connector that copies an example's tables to a stream."""
     connector = stack.enter_context(run_module(CLI, "postgres", "sync", f"--config={config}", "--log-level=warning"))
     print(f"kill the connector to test a crash:  kill -9 {connector.pid}")
     return connector
 
 
-def start_aggregator(stack: contextlib.ExitStack, script: Path) -> "subprocess.Popen[str]":
+def start_aggregator(stack: contextlib.ExitStack, script: Path) -> subprocess.Popen[str]:
     """Start the program that computes an example's totals."""
     aggregator = stack.enter_context(run_program(sys.executable, str(script)))
     print(f"kill the aggregator to test a crash:  kill -9 {aggregator.pid}")
@@ -201,7 +200,7 @@ def choose_page_port() -> int:
     return port
 
 
-def restart_nodes(cluster: "subprocess.Popen[str]") -> None:
+def restart_nodes(cluster: subprocess.Popen[str]) -> None:
     """Restart the dead nodes, and wait for them, because the other programs need them in order to start."""
     print(file=cluster.stdin, flush=True)  # `cluster up` restarts its dead nodes on Enter.
     ports = [int(target.rpartition(":")[2]) for target in os.environ["DURABLE_STREAMS_TARGET"].split(",")]
@@ -210,7 +209,7 @@ def restart_nodes(cluster: "subprocess.Popen[str]") -> None:
         time.sleep(0.05)
 
 
-def start_nextjs(stack: contextlib.ExitStack, port: int) -> "subprocess.Popen[str]":
+def start_nextjs(stack: contextlib.ExitStack, port: int) -> subprocess.Popen[str]:
     """Start the production server of Next.js, with the cluster's signing key."""
     key = tomllib.loads(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]).read_text("utf-8-sig"))["signing"]["keys"][0]
     # A derived secret keeps the users logged in across restarts.
@@ -222,7 +221,7 @@ def start_nextjs(stack: contextlib.ExitStack, port: int) -> "subprocess.Popen[st
     return server
 
 
-def start_backend(stack: contextlib.ExitStack, name: str, port: int) -> "subprocess.Popen[str]":
+def start_backend(stack: contextlib.ExitStack, name: str, port: int) -> subprocess.Popen[str]:
     """Start an example's backend, and wait until it accepts connections."""
     if name == NEXTJS:
         backend = start_nextjs(stack, port)

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 ROOT = Path(__file__).resolve().parent
-GENERATOR_VERSION = "1.76.0"
+GENERATOR_VERSION = "1.86.1"
 OUTPUTS = ("python", "grpc_python", "mypy", "mypy_grpc")
 GENERATED_PATTERNS = ("*_pb2.py", "*_pb2.pyi", "*_pb2_grpc.py", "*_pb2_grpc.pyi")
 

@@ -2,7 +2,7 @@
 # Check the prerequisites of the build and the tests. If one is missing, print the command that installs it.
 #
 #   sh tests/preflight.sh [PROGRAM...]                 print the Python to use; each PROGRAM must be on PATH
-#   sh tests/preflight.sh --node                       succeed if Node.js 20 or newer and npm are on PATH
+#   sh tests/preflight.sh --node                       succeed if Node.js 26 or later and npm are on PATH
 #   sh tests/preflight.sh --free-space GIB             succeed if the checkout and TMPDIR each have GIB free
 #   sh tests/preflight.sh --tmpfs                      create and print a directory on tmpfs, if there is enough space
 #   sh tests/preflight.sh --debian PROGRAM=PACKAGE...  install missing programs as root, else print the command
@@ -13,7 +13,8 @@ set -u
 runs() { # runs PYTHON CODE. Being on PATH is not enough: a pyenv shim fails if its version is not selected.
     "$1" -c "$2" </dev/null >/dev/null 2>&1
 }
-VERSION='import sys; sys.exit(not ((3, 11) <= sys.version_info < (3, 15) and sys.implementation.name == "cpython"))'
+# rocksdict has no build for a later version.
+VERSION='import sys; sys.exit(not (sys.version_info[:2] == (3, 14) and sys.implementation.name == "cpython"))'
 VENV='import ensurepip, venv'
 
 advise() { # advise WHAT PACKAGE... Print the install command for this machine and exit.
@@ -29,10 +30,11 @@ advise() { # advise WHAT PACKAGE... Print the install command for this machine a
     exit 1
 }
 
-has_node() {
-    command -v npm >/dev/null 2>&1 || return 1
+check_node() {
     major=$(node --version 2>/dev/null </dev/null | sed -n 's/^v\([0-9][0-9]*\)\..*/\1/p')
-    [ "${major:-0}" -ge 20 ]
+    [ "${major:-0}" -ge 26 ] && command -v npm >/dev/null 2>&1 && return 0
+    echo "missing: Node.js 26 or later with npm. Install it from https://nodejs.org, then run make again." >&2
+    exit 1
 }
 
 install_debian() {
@@ -75,7 +77,7 @@ find_python() {
     missing="" packages="" python="" supported=""
     # The distribution's Python comes first, because it is built with profile-guided optimization. Without that, as
     # pyenv builds it by default, the server and the tests need up to 50% more CPU time.
-    for candidate in ${PYTHON:-/usr/bin/python3 python3.11 python3.12 python3.13 python3.14 python3}; do
+    for candidate in ${PYTHON:-/usr/bin/python3.14 python3.14 python3}; do
         runs "$candidate" "$VERSION" || continue
         supported=$candidate
         if runs "$candidate" "$VENV"; then
@@ -84,19 +86,16 @@ find_python() {
         fi
     done
     if [ -z "$python" ] && [ -n "${PYTHON:-}" ] && [ -z "$supported" ]; then
-        echo "PYTHON=$PYTHON is not CPython 3.11 to 3.14: unset PYTHON or choose another interpreter" >&2
+        echo "PYTHON=$PYTHON is not CPython 3.14: unset PYTHON or choose another interpreter" >&2
         exit 1
     elif [ -z "$python" ] && [ -n "$supported" ]; then
         missing=", venv and ensurepip for $supported"
         packages=$("$supported" -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])')
-    elif [ -z "$python" ] && installed=$(/usr/bin/python3 --version 2>/dev/null </dev/null); then
-        # The distribution's python3 package would install the same unsupported version.
-        echo "missing: CPython 3.11 to 3.14 with venv; /usr/bin/python3 is $installed." \
-            "Install a supported version, then run make again with PYTHON=/path/to/python" >&2
-        exit 1
     elif [ -z "$python" ]; then
-        missing=", CPython 3.11 to 3.14 with venv"
-        packages="python3 python3-venv"
+        # The distribution's python3 package may have another version.
+        echo "missing: CPython 3.14 with venv. Install it, for example with 'uv python install 3.14'," \
+            "then run make again. If it is not on PATH, pass PYTHON=/path/to/python" >&2
+        exit 1
     fi
     for program in "$@"; do
         command -v "$program" >/dev/null 2>&1 || missing="$missing, $program" packages="$packages $program"
@@ -107,7 +106,7 @@ find_python() {
 }
 
 case ${1:-} in
-    --node) has_node ;;
+    --node) check_node ;;
     --free-space) check_free_space "$2" ;;
     --tmpfs) tmpfs_directory ;;
     --debian) shift && install_debian "$@" ;;

@@ -149,9 +149,9 @@ class ClassSource:
                 return ""
 
     def parameters(self, method: Function) -> str:
-        """Return the parameter list of a method as written, with its parentheses and comments."""
+        """Return the parameter list of a method as written, with its type parameters and comments."""
         header = "\n".join(self.lines[method.lineno - 1 : method.body[0].lineno - 1])
-        return header[header.index("(") : header.rindex(" -> ")]
+        return header[header.index(f"def {method.name}") + len(f"def {method.name}") : header.rindex(" -> ")]
 
 
 def is_listed(table: dict[str, str], cls: type, member: str) -> bool:
@@ -203,9 +203,9 @@ def render_arguments(method: Function) -> str:
 
 
 def render_type(annotation: ast.expr | None) -> str:
-    """Return the source of an annotation, without quotes."""
+    """Return the source of an annotation."""
     assert annotation is not None, "mypy requires annotations"
-    return ast.unparse(annotation).strip("'")
+    return ast.unparse(annotation)
 
 
 def render_body(cls: type, method: Function) -> tuple[str, str]:
@@ -231,7 +231,7 @@ def render_body(cls: type, method: Function) -> tuple[str, str]:
     elif not is_listed(THREAD_SAFE, cls, method.name):
         call = f"self.loop.call(lambda: {call})" if arguments else f"self.loop.call(self.inner.{method.name})"
     if wrapper := RESULT_WRAPPERS.get(returns.partition("[")[0]):
-        return f'"{returns}"', f"return {wrapper}(self.loop, {call})"
+        return returns, f"return {wrapper}(self.loop, {call})"
     return returns, {"None": call, "Self": f"{call}; return self"}.get(returns, f"return {call}")
 
 
@@ -286,7 +286,7 @@ def render_class(cls: type, base: type) -> str:
     source = ClassSource(cls)
     base_source = ClassSource(base)
     type_parameters = "[T]" if getattr(base, "__parameters__", ()) else ""
-    header = f"class {cls.__name__}(_blocking.{base.__name__}{type_parameters}):"
+    header = f"class {cls.__name__}{type_parameters}(_blocking.{base.__name__}{type_parameters}):"
     docstring = base_source.docstring(base_source.body[0])
     return "\n\n".join([header, docstring, *render_attributes(source), *render_methods(source, base_source)])
 

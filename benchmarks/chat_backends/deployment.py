@@ -37,7 +37,7 @@ class Deployment:
     checkout: Path
 
     @contextlib.contextmanager
-    def running_successor(self) -> Iterator["Deployment"]:
+    def running_successor(self) -> Iterator[Deployment]:
         """Run another process of the backend, with the same node and log file."""
         port = free_ports(1)[0]
         backend = _launch_backend(self.name, port, self.node, self.secure_dir, self.checkout, self.workspace)

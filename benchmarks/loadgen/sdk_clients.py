@@ -5,12 +5,11 @@ import contextlib
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from durable_streams_client import Client, WorkItem, sync
 from durable_streams_client.streams.stream import Stream
 
-T = TypeVar("T")
 Job = Coroutine[Any, Any, int]
 """A writer or a reader, which returns its number of messages."""
 CONTENT_TYPE = "application/octet-stream"
@@ -143,7 +142,7 @@ class BlockingClient(MessageClient):
         return [future.result() for future in futures]
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends on the calling thread, without an event loop."""
     try:
         coroutine.send(None)

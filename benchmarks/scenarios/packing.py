@@ -208,7 +208,7 @@ def measure_catch_up(leader: Server, chats: int) -> float:
             raise LoadError(f"the new member exited: {process.stderr[-2000:]}")
         try:
             return read_metric(member, "raft_applied_index") >= index
-        except (OSError, IndexError):  # The member is still starting.
+        except OSError, IndexError:  # The member is still starting.
             return False
 
     process = member.launch()

@@ -26,11 +26,11 @@ class Result(NamedTuple):
     is_met: bool = True
 
     @classmethod
-    def at_least(cls, name: str, value: float, minimum: float) -> "Result":
+    def at_least(cls, name: str, value: float, minimum: float) -> Result:
         return cls(name, value, f">= {minimum:,.0f}", value >= minimum)
 
     @classmethod
-    def below(cls, name: str, value: float, limit: float) -> "Result":
+    def below(cls, name: str, value: float, limit: float) -> Result:
         return cls(name, value, f"< {limit:,.0f}", value < limit)
 
 

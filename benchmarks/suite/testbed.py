@@ -56,7 +56,7 @@ class Testbed:
         """Return a trial for each named system, except for peers that were not requested."""
         return {name: partial(measure, name) for name in names if name not in PEERS or name in self.settings.peers}
 
-    def fresh(self) -> contextlib.AbstractContextManager["Testbed"]:
+    def fresh(self) -> contextlib.AbstractContextManager[Testbed]:
         """Open another testbed, for a trial that needs new processes and empty data directories."""
         return open_testbed(self.directory, self.settings)
 

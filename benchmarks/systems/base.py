@@ -67,7 +67,7 @@ class SystemUnderTest:
         try:
             with urllib.request.urlopen(f"{self.server.ops_url}/metrics", timeout=10) as response:
                 text = response.read().decode()
-        except (OSError, urllib.error.URLError):
+        except OSError, urllib.error.URLError:
             return None
         samples = re.findall(rf"^{SYNC_METRIC}(?:\{{[^}}]*\}})? (\S+)$", text, re.MULTILINE)
         return int(sum(map(float, samples))) if samples else None

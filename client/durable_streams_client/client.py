@@ -286,7 +286,7 @@ class Client:
 
     def follow_prefix(
         self, prefix: str, offset: Offset = START, *, positions: Mapping[str, str] | None = None
-    ) -> AsyncGenerator[PrefixEvent, None]:
+    ) -> AsyncGenerator[PrefixEvent]:
         """Follow every stream under a prefix, including those that are created later.
 
         Each stream's data arrives in order and exactly once. There is no order between streams. The iteration retries
@@ -327,7 +327,7 @@ class Client:
             raise ValueError("positions cannot be combined with offset NOW, which would skip the data of new streams")
         return PrefixFollower(self.session, prefix, offset, parse_positions(prefix, positions)).events()
 
-    def follow_newest(self, prefix: str, *, limit: int = 50) -> AsyncGenerator[Sequence[ListedStream], None]:
+    def follow_newest(self, prefix: str, *, limit: int = 50) -> AsyncGenerator[Sequence[ListedStream]]:
         """Follow the first page of a descending listing, which has the newest streams if their IDs sort by time.
 
         The cost does not depend on the number of older streams. A page is never older than the previous one, and a
@@ -458,7 +458,7 @@ def create_http_transport(
     try:
         from durable_streams_client.transport.http.transport import HttpTransport
     except ModuleNotFoundError as error:
-        if str(error.name).partition(".")[0] not in ("aiohttp", "backports", "certifi", "yarl"):
+        if str(error.name).partition(".")[0] not in ("aiohttp", "certifi", "yarl"):
             raise
         raise ValueError(f"a URL needs aiohttp: pip install 'durable-streams-cluster[http]' ({error})") from error
     return HttpTransport(url, token, headers, tls, unescaped=unescaped, follow_redirects=follow_redirects)

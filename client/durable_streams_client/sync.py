@@ -25,7 +25,6 @@ from typing import Any, Self
 
 from durable_streams_client import client
 from durable_streams_client._blocking import bases as _blocking
-from durable_streams_client._blocking.bases import T
 from durable_streams_client._blocking.loop_thread import LoopThread
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.consumer import OffsetStore
@@ -118,7 +117,7 @@ class Client(_blocking.Client):
             LoopThread(), client.Client(target, token=token, headers=headers, tls=tls, timeout_s=timeout_s)
         )
 
-    def stream(self, path: str, *, content_type: str | None = None) -> "Stream":
+    def stream(self, path: str, *, content_type: str | None = None) -> Stream:
         """Create a handle to a stream. This sends no request, and the stream need not exist.
 
         Args:
@@ -130,7 +129,7 @@ class Client(_blocking.Client):
         """
         return Stream(self.loop, self.inner.stream(path, content_type=content_type))
 
-    def subscription(self, name: str) -> "Subscription":
+    def subscription(self, name: str) -> Subscription:
         """Create a handle to a subscription. This sends no request, and the subscription need not exist.
 
         Args:
@@ -164,7 +163,7 @@ class Client(_blocking.Client):
         name: str = "",
         retry: RetryPolicy | None = None,
         idle_s: float | None = None,
-    ) -> "Worker":
+    ) -> Worker:
         """Create a worker that processes the pending data of one or more subscriptions.
 
         Args:
@@ -271,7 +270,7 @@ class Client(_blocking.Client):
 
     def follow_prefix(
         self, prefix: str, offset: Offset = START, *, positions: Mapping[str, str] | None = None
-    ) -> Generator[PrefixEvent, None]:
+    ) -> Generator[PrefixEvent]:
         """Follow every stream under a prefix, including those that are created later.
 
         Each stream's data arrives in order and exactly once. There is no order between streams. The iteration retries
@@ -306,7 +305,7 @@ class Client(_blocking.Client):
         """
         yield from self.loop.iterate(self.inner.follow_prefix(prefix, offset, positions=positions))
 
-    def follow_newest(self, prefix: str, *, limit: int = 50) -> Generator[Sequence[ListedStream], None]:
+    def follow_newest(self, prefix: str, *, limit: int = 50) -> Generator[Sequence[ListedStream]]:
         """Follow the first page of a descending listing, which has the newest streams if their IDs sort by time.
 
         The cost does not depend on the number of older streams. A page is never older than the previous one, and a
@@ -441,7 +440,7 @@ class Stream(_blocking.Stream):
         metadata: Metadata | None = None,
         lease: WriterLease | None = None,
         timeout_s: float | None = None,
-    ) -> "Stream":
+    ) -> Stream:
         """Create a new stream that starts with this stream's data (PROTOCOL 4.2).
 
         Args:
@@ -768,7 +767,7 @@ class Stream(_blocking.Stream):
         store: OffsetStore | None = None,
         name: str = "",
         retry_timeout_s: float | None = None,
-    ) -> "Consumer":
+    ) -> Consumer:
         """Create a consumer that reads the existing data and then waits for new appends.
 
         Args:
@@ -813,7 +812,7 @@ class Stream(_blocking.Stream):
         config: ProducerConfig | None = None,
         lease: WriterLease | None = None,
         renew_stream_lease: bool | None = None,
-    ) -> "Producer":
+    ) -> Producer:
         """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
 
         Args:
@@ -848,7 +847,7 @@ class Stream(_blocking.Stream):
             ),
         )
 
-    def attempt(self, *, lease_s: float = 10.0, retry_on: tuple[type[Exception], ...] = (Exception,)) -> "Attempt":
+    def attempt(self, *, lease_s: float = 10.0, retry_on: tuple[type[Exception], ...] = (Exception,)) -> Attempt:
         """Create an attempt of the job whose output this JSON stream holds. Use it as a context manager.
 
         Entering the block fences any earlier attempt at once, and tells readers to discard the earlier output. It
@@ -1258,7 +1257,7 @@ class Attempt(_blocking.Attempt):
         """
         self._run_process(args, cwd=cwd, env=env)
 
-    def run(self, work: Awaitable[T]) -> T:
+    def run[T](self, work: Awaitable[T]) -> T:
         """Await ``work`` on the client's event loop, and cancel it as soon as the attempt stops.
 
         Args:
@@ -1272,7 +1271,7 @@ class Attempt(_blocking.Attempt):
         """
         return self._run(work)
 
-    def iterate(self, source: AsyncIterable[T]) -> Iterator[T]:
+    def iterate[T](self, source: AsyncIterable[T]) -> Iterator[T]:
         """Iterate over ``source`` on the client's event loop, and cancel it as soon as the attempt stops.
 
         Args:
@@ -1440,7 +1439,7 @@ class Subscription(_blocking.Subscription):
         """
         return self.loop.run(self.inner.replay(path))
 
-    def claim(self, worker: str, *, idempotency_key: str = "", timeout_s: float | None = None) -> "Claim":
+    def claim(self, worker: str, *, idempotency_key: str = "", timeout_s: float | None = None) -> Claim:
         """Acquire the lease on the pending work (PROTOCOL 7.2). Most callers should use ``Worker`` instead.
 
         Args:
@@ -1464,7 +1463,7 @@ class Subscription(_blocking.Subscription):
             self.loop, self.loop.run(self.inner.claim(worker, idempotency_key=idempotency_key, timeout_s=timeout_s))
         )
 
-    def worker(self, name: str = "", *, retry: RetryPolicy | None = None, idle_s: float | None = None) -> "Worker":
+    def worker(self, name: str = "", *, retry: RetryPolicy | None = None, idle_s: float | None = None) -> Worker:
         """Create a worker that processes this subscription's pending data.
 
         Args:

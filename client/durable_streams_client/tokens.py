@@ -126,7 +126,7 @@ def signing_key(auth_file: Path) -> str:
     text = read_text(Path(expand_home(auth_file)))
     try:
         return str(tomllib.loads(text)["signing"]["keys"][0])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise ValueError(f"{auth_file} has no signing key: [signing] keys = [...]") from None
 
 

@@ -236,7 +236,7 @@ class PrefixUsage:
     """The size of their retained data, including what forks inherit."""
     forked_streams: int
     """The number of streams that have forks. After a deletion, a fork outside the prefix keeps what it inherits."""
-    groups: tuple["PrefixUsage", ...] = ()
+    groups: tuple[PrefixUsage, ...] = ()
     """The totals by next path segment, in path order. The streams directly under ``prefix`` form a group with that
     prefix. The prefixes of Yjs documents start with ``yjs/``."""
 

@@ -18,7 +18,7 @@ def reload_credentials_on_change(session: Any) -> None:
 class _ReloadingProvider(CredentialProvider):  # type: ignore[misc]
     METHOD = "reloading"
 
-    def load(self) -> "_ReloadingCredentials | None":
+    def load(self) -> _ReloadingCredentials | None:
         files = _read_files(self.session)
         credentials = _resolve(self.session)
         if credentials is None:

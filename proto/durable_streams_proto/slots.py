@@ -75,7 +75,7 @@ class SlotMap:
         self._shard_count = 1 + max(slots.shard for slots in self._ranges)
 
     @classmethod
-    def even(cls, shard_count: int) -> "SlotMap":
+    def even(cls, shard_count: int) -> SlotMap:
         """Return the map of a new deployment, in which each shard owns one range of about the same size."""
         if not 1 <= shard_count <= MAX_SHARDS:
             raise ValueError(f"the shard count must be between 1 and {MAX_SHARDS}, got {shard_count}")

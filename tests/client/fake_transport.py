@@ -38,7 +38,7 @@ class FakeTransport:
     def shard_of(self, path: str) -> int:
         return 0
 
-    def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
+    def begin_append(self, request: AppendRequest, timeout_s: float) -> asyncio.Future[AppendResult]:
         future: asyncio.Future[AppendResult] = asyncio.get_running_loop().create_future()
         self.appends.append((request, future))
         self.timeouts.append(timeout_s)
@@ -47,7 +47,7 @@ class FakeTransport:
     async def head(self, path: str, timeout_s: float) -> HeadResult:
         return HeadResult(self.content_type, "o", "o", False, None, None)
 
-    async def follow(self, path: str, offset: str, max_bytes: int, bounds: ReadBounds) -> AsyncGenerator[Page, None]:
+    async def follow(self, path: str, offset: str, max_bytes: int, bounds: ReadBounds) -> AsyncGenerator[Page]:
         self.follow_offsets.append(offset)
         script = self.pages.pop(0)
         for step in script:

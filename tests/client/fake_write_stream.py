@@ -63,7 +63,7 @@ class FakeWriteStream:
     def commit(self, body: bytes, *, duplicate: bool = False) -> None:
         self.respond(body, append=pb.AppendResponse(next_offset=body.decode(), duplicate=duplicate))
 
-    def reject(self, body: bytes, code: "pb.Error.Code.ValueType", **fields: Any) -> None:
+    def reject(self, body: bytes, code: pb.Error.Code.ValueType, **fields: Any) -> None:
         self.respond(body, error=pb.Error(code=code, message=pb.Error.Code.Name(code).lower(), **fields))
 
     def drain(self) -> None:
@@ -101,7 +101,7 @@ class FakeCluster:
 
         return Stub
 
-    def send(self, body: bytes, seq: int | None = None, timeout_s: float = 30.0) -> "asyncio.Future[AppendResult]":
+    def send(self, body: bytes, seq: int | None = None, timeout_s: float = 30.0) -> asyncio.Future[AppendResult]:
         batch = ProducerBatch("me", 0, seq) if seq is not None else None
         return self.writer.send(AppendRequest("s", body, "text/plain", producer=batch), timeout_s)
 

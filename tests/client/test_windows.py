@@ -18,7 +18,7 @@ from tests.support.server_process import LOOPBACK, Server
 NEEDS_LINUX = "needs Linux, and does not run on Windows. Next step: run it in WSL or in a container"
 
 
-def run(*arguments: str, server: Server | None = None) -> "subprocess.CompletedProcess[str]":
+def run(*arguments: str, server: Server | None = None) -> subprocess.CompletedProcess[str]:
     target = {"DURABLE_STREAMS_TARGET": f"{LOOPBACK}:{server.ports['grpc']}"} if server else {}
     command = [sys.executable, "-X", "utf8", "-P", windows_imitation.__file__, *arguments]
     return subprocess.run(command, capture_output=True, encoding="utf-8", env=os.environ | target, check=False)

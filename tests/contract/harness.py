@@ -134,7 +134,7 @@ class Page:
     def tenant(self) -> Any:
         return self.login.get("tenant") if isinstance(self.login, dict) else self.login
 
-    def as_member(self, user: str) -> "Page":
+    def as_member(self, user: str) -> Page:
         """Return the page of another user of this tenant."""
         return replace(self, login={"tenant": self.tenant, "user": user})
 

@@ -61,7 +61,7 @@ def rejects_connection(server: Server) -> bool:
     with contextlib.closing(client):
         try:
             return send_request(client, "HEAD") == 503
-        except (http.client.RemoteDisconnected, ConnectionResetError, BrokenPipeError):
+        except http.client.RemoteDisconnected, ConnectionResetError, BrokenPipeError:
             return True
 
 

@@ -7,7 +7,6 @@ import sys
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import aiohttp
 import httpx2
@@ -30,8 +29,6 @@ TEXT = "".join(f"t{number} " for number in range(50))
 CONCURRENT_RESPONSES = 1000
 MAX_GROWTH_MIB = 200
 """Maximum growth of a node's resident memory during the concurrent responses."""
-
-T = TypeVar("T")
 
 
 def proxy_environment(routes: str) -> dict[str, str]:
@@ -61,7 +58,7 @@ class ProxyGateway(GatewayServer):
 
 
 @contextlib.asynccontextmanager
-async def enter_in_thread(manager: contextlib.AbstractContextManager[T]) -> AsyncIterator[T]:
+async def enter_in_thread[T](manager: contextlib.AbstractContextManager[T]) -> AsyncIterator[T]:
     """Enter and exit a blocking context manager in a thread, so that the event loop keeps running."""
     value = await asyncio.to_thread(manager.__enter__)
     try:

@@ -78,7 +78,7 @@ class NpmReader:
         self._process = process
 
     @classmethod
-    async def start(cls, url: str) -> "NpmReader":
+    async def start(cls, url: str) -> NpmReader:
         """Start the process and wait until it has caught up."""
         script = npm.packages() / "state_reader.mjs"
         await asyncio.to_thread(shutil.copy, HERE / script.name, script)

@@ -76,7 +76,7 @@ async def wait_for_final_message(client: Client, path: str) -> None:
 @pytest.mark.parametrize("transport", ["grpc", "http"])
 @pytest.mark.parametrize("scope", ["stream", "producer"])
 def test_writer_paused_past_its_lease_cannot_append(nodes: list[Server], scope: str, transport: str) -> None:
-    async def main(writer: "subprocess.Popen[str]") -> None:
+    async def main(writer: subprocess.Popen[str]) -> None:
         async with Client(grpc_target(*nodes)) as client:
             writer.send_signal(signal.SIGSTOP)
             await wait_for_final_message(client, scope)

@@ -1,9 +1,6 @@
 """Deterministic conversion of fuzzer input into structured values, like libFuzzer's ``FuzzedDataProvider``."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _BOUNDARIES = (0, 1, 2, 2**7, 2**8 - 1, 2**16, 2**31, 2**32 - 1, 2**53 - 1, 2**63 - 1, 2**63, 2**64 - 1)
 
@@ -22,7 +19,7 @@ class DataProvider:
     def boolean(self) -> bool:
         return bool(self.byte() & 1)
 
-    def choice(self, options: Sequence[T]) -> T:
+    def choice[T](self, options: Sequence[T]) -> T:
         return options[self.byte() % len(options)]
 
     def integer(self, maximum: int = 2**64 - 1) -> int:
@@ -53,8 +50,8 @@ class DataProvider:
     def remaining(self) -> bytes:
         return self.take(max(0, len(self.data) - self.position))
 
-    def optional(self, draw: Callable[[], T]) -> T | None:
+    def optional[T](self, draw: Callable[[], T]) -> T | None:
         return draw() if self.boolean() else None
 
-    def list_of(self, draw: Callable[[], T], max_size: int = 4) -> list[T]:
+    def list_of[T](self, draw: Callable[[], T], max_size: int = 4) -> list[T]:
         return [draw() for _ in range(self.byte() % (max_size + 1))]

@@ -1,10 +1,10 @@
 """Fuzz targets for stored values and keys: valid ones round-trip, and invalid bytes raise a storage error."""
 
 import struct
-import sys
 from collections.abc import Callable
+from compression import zstd
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
 from msgspec.structs import replace
@@ -35,12 +35,6 @@ from durable_streams_proto import slots
 from tests.fuzz.assertions import assert_error_message
 from tests.fuzz.data_provider import DataProvider
 
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
-
-T = TypeVar("T")
 Decode = Callable[[bytes], Any]
 CODECS: tuple[tuple[Callable[[Any], bytes], Decode], ...] = (
     (codecs.encode_meta, codecs.decode_meta),
@@ -51,7 +45,7 @@ CODECS: tuple[tuple[Callable[[Any], bytes], Decode], ...] = (
 )
 
 
-def try_decode(decode: Callable[[bytes], T], data: bytes) -> T | None:
+def try_decode[T](decode: Callable[[bytes], T], data: bytes) -> T | None:
     """Return the decoded value, or ``None`` if the decoder rejects the data. Any other exception is a failure."""
     try:
         return decode(data)

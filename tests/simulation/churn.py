@@ -25,7 +25,7 @@ REQUEST_TIMEOUT_S = 10.0
 """Timeout of an operator's membership request."""
 
 
-async def request_conf_change(cluster: "Cluster", request: MembershipRequest) -> bool:
+async def request_conf_change(cluster: Cluster, request: MembershipRequest) -> bool:
     """Send a membership change to a random node, as an operator would. Return whether it was confirmed."""
     process = cluster.faults.random.choice(cluster.nodes).serving
     if process is None:

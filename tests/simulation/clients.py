@@ -46,7 +46,7 @@ class Client:
     pipeline_gaps_s: tuple[float, ...] = (1e-6, 0.003, 0.02)
     """The possible intervals between the batches of a pipeline."""
 
-    def __init__(self, world: "World", number: int, random: Random) -> None:
+    def __init__(self, world: World, number: int, random: Random) -> None:
         self.world = world
         self.name = f"w{number}"
         self.random = random
@@ -108,7 +108,7 @@ class Client:
         while True:
             try:
                 return await self.send_once(call, self.pick_process())
-            except (BrokenConnection, ConnectionRefusedError, ClusterError):
+            except BrokenConnection, ConnectionRefusedError, ClusterError:
                 await asyncio.sleep(self.random.uniform(0.02, 0.3))
 
     def begin_op(self, kind: Any, path: str, **fields: Any) -> Op:
@@ -130,7 +130,7 @@ class Client:
             op.node = op.node or (process.node.name if process is not None else "")
             try:
                 outcome = await self.send_once(call, process)
-            except (BrokenConnection, OutcomeUnknown):
+            except BrokenConnection, OutcomeUnknown:
                 maybe_applied = True
             except (ConnectionRefusedError, ClusterError) as error:
                 self.world.coverage["request rejected"] += isinstance(error, ClusterError)

@@ -29,7 +29,7 @@ class Cluster:
     faults: FaultInjector
     """Set by the world, which selects the kinds of faults."""
 
-    def __init__(self, world: "World", random: Random, member_count: int, *, joiners: int = 0) -> None:
+    def __init__(self, world: World, random: Random, member_count: int, *, joiners: int = 0) -> None:
         """Add a group to the world, with ``member_count`` initial members and ``joiners`` nodes that join them."""
         self.world = world
         self._random = random

@@ -34,7 +34,7 @@ LOAD_S = (0.0005, 0.02)
 class SimKv(MemoryKv):
     """One process's view of its disk. Writes are visible immediately, before they are durable."""
 
-    def __init__(self, disk: "NodeDisk") -> None:
+    def __init__(self, disk: NodeDisk) -> None:
         super().__init__()
         self._disk = disk
         self._cached_keys: dict[bytes, None] = {}

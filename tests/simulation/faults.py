@@ -33,7 +33,7 @@ def fault(weight: int, registry: dict[str, tuple[Fault, int]] = FAULTS) -> Calla
 class FaultInjector:
     """Injector that starts random, possibly overlapping faults until ``stop`` is called."""
 
-    def __init__(self, cluster: "Cluster", random: Random) -> None:
+    def __init__(self, cluster: Cluster, random: Random) -> None:
         self.cluster = cluster
         self.random = random
         self.mean_interval_s = random.choice((0.5, 0.8, 1.2))

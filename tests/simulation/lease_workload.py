@@ -47,7 +47,7 @@ class Run:
 class LeaseWorkload(Client):
     """A sequence of writers, each with a stream lease or with a producer lease."""
 
-    def __init__(self, world: "World", number: int, random: Random) -> None:
+    def __init__(self, world: World, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self._runs: list[Run] = []
 

@@ -27,7 +27,7 @@ RECHECK_S = 0.02
 class LiveReader:
     """A live reader that resumes from its offset on a random node whenever its connection ends."""
 
-    def __init__(self, world: "World", number: int, random: Random, path: str) -> None:
+    def __init__(self, world: World, number: int, random: Random, path: str) -> None:
         self.sse = random.random() < 0.5
         self.world = world
         self.name = f"r{number}"
@@ -46,7 +46,7 @@ class LiveReader:
                 follow = self.follow_sse if self.sse else self.follow
                 await process.request(lambda: follow(process), 0.0003, 0.0003)  # noqa: B023
                 await asyncio.sleep(0.01)
-            except (BrokenConnection, ClusterError):
+            except BrokenConnection, ClusterError:
                 self.world.coverage["live read reconnected"] += 1
                 await asyncio.sleep(self.random.uniform(0.01, 0.2))
 

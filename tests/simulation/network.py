@@ -63,7 +63,7 @@ class Backlog:
 class Connection:
     """A one-way connection from a dialer to a listener."""
 
-    def __init__(self, dialer: "SimTransport", listener: "SimTransport") -> None:
+    def __init__(self, dialer: SimTransport, listener: SimTransport) -> None:
         self.dialer = dialer
         self.listener = listener
         self.sender = dialer.identity
@@ -76,7 +76,7 @@ class SimTransport:
     """One process's network endpoint. Replaces ``transport.peers.TcpTransport``."""
 
     def __init__(
-        self, process: "NodeProcess", address: Address, identity: PeerIdentity, handlers: TransportHandlers
+        self, process: NodeProcess, address: Address, identity: PeerIdentity, handlers: TransportHandlers
     ) -> None:
         self.process = process
         self.address = address

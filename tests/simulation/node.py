@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 from unittest.mock import AsyncMock
 
 from durable_streams_cluster.api.interface import StreamService
@@ -87,7 +87,6 @@ CONFIG = replace(
 """The settings that all simulated nodes share."""
 STOP_TIMEOUT_S = 11
 """Deadline for a graceful stop: two leadership transfers, the drain timeout, and the grace period of gRPC."""
-T = TypeVar("T")
 
 
 class BrokenConnection(Exception):
@@ -109,7 +108,7 @@ _FORBIDDEN_BLOCKS = _ForbiddenBlocks()
 class SimClock:
     """The clocks of one process. The monotonic clock has an arbitrary origin and may drift."""
 
-    def __init__(self, node: "Node", origin_ms: int) -> None:
+    def __init__(self, node: Node, origin_ms: int) -> None:
         self._node = node
         self._origin_ms = origin_ms
 
@@ -126,7 +125,7 @@ class SimClock:
 class SimRpcClient:
     """Replacement for ``PeerRpcClient`` that calls the peer's endpoint over the simulated network."""
 
-    def __init__(self, process: "NodeProcess") -> None:
+    def __init__(self, process: NodeProcess) -> None:
         self._process = process
 
     async def exchange_bootstrap_info(self, address: str, info: BootstrapInfo) -> BootstrapInfo:
@@ -151,7 +150,7 @@ class SimRpcClient:
         except Unavailable as error:
             raise ConnectionError(f"{address}: {error}") from error
 
-    async def _call(self, address: str, call: Callable[[PeerEndpoint], Awaitable[T]], timeout_s: float) -> T:
+    async def _call[T](self, address: str, call: Callable[[PeerEndpoint], Awaitable[T]], timeout_s: float) -> T:
         node = self._process.node
         network = self._process.node.world.network
         peer_address = parse_address(address)
@@ -189,7 +188,7 @@ class NodeProcess:
     ``NodeServices``.
     """
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: Node) -> None:
         self.node = node
         self.ended = self.paused = False
         self.rate = node.rate
@@ -336,7 +335,7 @@ class NodeProcess:
         self._install_hooks()
         await services.start()
 
-    def _on_started(self, starting: "asyncio.Task[None]") -> None:
+    def _on_started(self, starting: asyncio.Task[None]) -> None:
         error = None if starting.cancelled() else starting.exception()
         if error is not None and not (hasattr(self, "driver") and self.driver.failure is not None):
             self._on_fatal(error)
@@ -349,7 +348,7 @@ class NodeProcess:
         """Whether the process has received SIGTERM."""
         return self._exit is not None
 
-    def terminate(self) -> "asyncio.Future[None]":
+    def terminate(self) -> asyncio.Future[None]:
         """Send SIGTERM to a serving process. The returned future is done when the process may exit, or has died."""
         if self._exit is None:
             self.node.world.log_event(self.node.name, "SIGTERM")
@@ -492,7 +491,7 @@ class NodeProcess:
         loop.call_later(request_delay_s, begin, context=self.context)
         return response
 
-    def _respond(self, response: asyncio.Future[Any], done: "asyncio.Task[Any]") -> None:
+    def _respond(self, response: asyncio.Future[Any], done: asyncio.Task[Any]) -> None:
         self.requests.pop(response, None)
         error = asyncio.CancelledError() if done.cancelled() else done.exception()
         if response.done():
@@ -506,7 +505,7 @@ class NodeProcess:
 class Node:
     """A simulated machine, with the state that survives restarts of its process."""
 
-    def __init__(self, cluster: "Cluster", name: NodeId, random: Random) -> None:
+    def __init__(self, cluster: Cluster, name: NodeId, random: Random) -> None:
         self.world = cluster.world
         self.cluster = cluster
         self.name = name

@@ -118,7 +118,7 @@ class Observer:
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
-    def on_start(self, node: "Node") -> None:
+    def on_start(self, node: Node) -> None:
         """Rebuild the model of a starting node's store, which may have lost unsynced writes."""
         assert node.identity is not None
         store = self._stores[node.name] = _StoreModel(node.identity.instance_id, node.identity.initial_membership)
@@ -128,13 +128,13 @@ class Observer:
         expected = self._checksums.get(store.applied)
         assert expected is None or expected == store.checksum, f"{node.name} restarted with different state"
 
-    def on_wipe(self, node: "Node") -> None:
+    def on_wipe(self, node: Node) -> None:
         """Record that a node's disk was erased, including the entries that it had acknowledged."""
         store = self._stores.pop(node.name, None)
         if store is not None:
             self._wiped[store.instance_id] = store, node.disk.durable
 
-    def on_write(self, node: "Node", batch: WriteBatch) -> None:
+    def on_write(self, node: Node, batch: WriteBatch) -> None:
         """Check a write: all nodes must apply the same entries and reach the same state."""
         store = self._stores[node.name]
         applied_before = store.applied
@@ -167,7 +167,7 @@ class Observer:
                 f"{node.name} diverged from other replicas at or before entry {store.applied}"
             )
 
-    def _detect_vote(self, node: "Node", batch: WriteBatch) -> None:
+    def _detect_vote(self, node: Node, batch: WriteBatch) -> None:
         for op in batch.ops:
             if (
                 isinstance(op, Put)
@@ -216,7 +216,7 @@ class Observer:
         store = self._stores.get(member.node)
         return store is not None and store.instance_id == member.instance_id
 
-    def is_newest(self, node: "Node") -> bool:
+    def is_newest(self, node: Node) -> bool:
         """Return whether the node has applied every entry that any node has applied."""
         return node.name in self._stores and self._stores[node.name].applied == self.max_applied
 
@@ -282,13 +282,13 @@ class Observer:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._wait(node), 1.0)
 
-    async def next_vote_written(self) -> "Node":
+    async def next_vote_written(self) -> Node:
         """Wait until a node writes its vote for another node, and return the voter."""
         await self._wait(VOTE_WRITTEN)
         assert self._voter is not None
         return self._voter
 
-    async def next_vote_sent(self) -> "Node":
+    async def next_vote_sent(self) -> Node:
         """Wait until a node sends a granted vote, and return the voter."""
         await self._wait(VOTE_SENT)
         assert self._voter is not None
@@ -300,7 +300,7 @@ class Observer:
         assert self._chunk_link is not None
         return self._chunk_link
 
-    def on_send(self, node: "Node", outbox: list[Envelope]) -> None:
+    def on_send(self, node: Node, outbox: list[Envelope]) -> None:
         """Inspect a node's outgoing messages for awaited events."""
         if CHUNK_SENT in self._waiters:
             for envelope in outbox:
@@ -325,7 +325,7 @@ class Observer:
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
-    def on_events(self, process: "NodeProcess", events: list[Event | SnapshotSent | SnapshotInstalled]) -> None:
+    def on_events(self, process: NodeProcess, events: list[Event | SnapshotSent | SnapshotInstalled]) -> None:
         """Trace and count a node's Raft events, and check the election invariants."""
         name = process.node.name
         for event in events:
@@ -349,7 +349,7 @@ class Observer:
                 case _:
                     pass
 
-    def _check_leader_completeness(self, process: "NodeProcess", term: int) -> None:
+    def _check_leader_completeness(self, process: NodeProcess, term: int) -> None:
         """Assert that a new leader has every entry committed in an earlier term (Raft's leader completeness).
 
         A paused candidate may win its election after a later term already has a leader. It may lack that leader's

@@ -93,7 +93,7 @@ class SimWriteCall:
         else:
             self._responses.put_nowait(batch)
 
-    def _on_end(self, served: "asyncio.Future[None]") -> None:
+    def _on_end(self, served: asyncio.Future[None]) -> None:
         # A clean end tells the client that every unanswered request was not applied.
         is_broken = isinstance(served.exception(), BrokenConnection) or self._has_dropped_reply
         self._responses.put_nowait(_connection_error() if is_broken else served.result())
@@ -116,7 +116,7 @@ def _connection_error() -> AioRpcError:
 class SdkWorkload(Client):
     """An SDK writer that loses replies, and a second client that recreates or deletes its streams meanwhile."""
 
-    def __init__(self, world: "World", number: int, random: Random) -> None:
+    def __init__(self, world: World, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self._call = SimWriteCall(None, drops_replies=False)
         self._drops_replies = False

@@ -40,7 +40,7 @@ Document = dict[str, Any]
 class SubscriptionWorkload(Client):
     """A client that appends jobs, and also runs the workers and the webhook receiver that process them."""
 
-    def __init__(self, world: "World", number: int, random: Random) -> None:
+    def __init__(self, world: World, number: int, random: Random) -> None:
         super().__init__(world, number, random)
         self.lease_s = 5.0 if self.world.slow_replication else 1.0
         """Lease duration. It is longer if replication is slow, so that lease expiry writes do not starve clients."""
@@ -115,7 +115,7 @@ class SubscriptionWorkload(Client):
                 self.was_retried = was_retried
                 return status, json.loads(response) if response else {}
 
-    async def _send_control(self, process: "NodeProcess | None", request: partial[RoutedRequest]) -> tuple[int, bytes]:
+    async def _send_control(self, process: NodeProcess | None, request: partial[RoutedRequest]) -> tuple[int, bytes]:
         if process is None:
             raise ConnectionRefusedError
 

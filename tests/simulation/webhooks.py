@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 class SimWebhookClient:
     """Webhook client that delivers every request to the subscription workload."""
 
-    def __init__(self, process: "NodeProcess") -> None:
+    def __init__(self, process: NodeProcess) -> None:
         self._world = process.node.world
 
     def is_allowed(self, url: str) -> bool:
@@ -30,7 +30,7 @@ class SimWebhookClient:
             raise UpstreamError("connection refused")
         response: asyncio.Future[WebhookResponse] = loop.create_future()
 
-        def on_done(done: "asyncio.Task[WebhookResponse]") -> None:
+        def on_done(done: asyncio.Task[WebhookResponse]) -> None:
             if response.done() or done.cancelled():
                 return
             if (error := done.exception()) is not None:

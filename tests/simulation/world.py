@@ -239,7 +239,7 @@ class World:
                 return
             await asyncio.sleep(interval_s)
 
-    async def _stop_clients(self, tasks: list["asyncio.Task[None]"]) -> None:
+    async def _stop_clients(self, tasks: list[asyncio.Task[None]]) -> None:
         """Stop the clients, and check that each one finishes its current operation."""
         self.clients_stopped = True
         _, pending = await asyncio.wait(tasks, timeout=CLIENT_STOP_TIMEOUT_S)

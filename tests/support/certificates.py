@@ -43,7 +43,7 @@ class CertificateAuthority:
         folder: Path,
         name: str = "ca",
         *,
-        parent: "CertificateAuthority | None" = None,
+        parent: CertificateAuthority | None = None,
         lifetime: timedelta = YEAR,
     ) -> None:
         self.folder = folder

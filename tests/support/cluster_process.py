@@ -138,7 +138,7 @@ def wait_for_exit(pids: list[int]) -> None:
 def is_running(pid: int) -> bool:
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     # A process is a zombie once its main thread exits, but it holds ports and locks until its last thread does.
     return not ("State:\tZ" in status and "Threads:\t1\n" in status)

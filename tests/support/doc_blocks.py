@@ -31,7 +31,7 @@ class Step:
     indent: str = ""
     span: tuple[int, int] = (0, 0)
     """The position of the block's contents in the page."""
-    output: "Step | None" = None
+    output: Step | None = None
     """The ``text`` block that directly follows a block marked ``run``."""
 
     @property

@@ -2,15 +2,10 @@
 
 import contextlib
 import re
-import sys
 from collections.abc import Collection, Iterator
+from compression import zstd
 from io import BytesIO
 from pathlib import Path
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 _TABLE_MAGIC = bytes.fromhex("f7cff485b741e288")
 _ZSTD_MAGIC = bytes.fromhex("28b52ffd")

@@ -1,12 +1,9 @@
 """A driver for generators that yield only to let other tasks run."""
 
 from collections.abc import Generator
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def run_to_completion(steps: Generator[None, None, T]) -> T:
+def run_to_completion[T](steps: Generator[None, None, T]) -> T:
     """Run a generator to completion and return its result."""
     while True:
         try:

@@ -40,7 +40,7 @@ class LoadBalancer:
         try:
             head = await reader.readuntil(b"\r\n\r\n")
             await self._forward(head, reader, writer)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass  # The other side sees a closed connection, as it would without a proxy.
         finally:
             writer.close()

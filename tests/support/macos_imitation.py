@@ -56,8 +56,7 @@ if __name__ == "__main__":
     for module, names in LINUX_ONLY.items():
         for name in names.split():
             vars(module).pop(name, None)
-    if sys.version_info >= (3, 13):
-        os.process_cpu_count = os.cpu_count  # Python defines it this way on systems without sched_getaffinity.
+    os.process_cpu_count = os.cpu_count  # Python defines it this way on systems without sched_getaffinity.
     real_setrlimit(resource.RLIMIT_NOFILE, (DEFAULT_OPEN_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     vars(fcntl).update(F_FULLFSYNC=F_FULLFSYNC, fcntl=fake_fcntl)
     vars(resource).update(setrlimit=fake_setrlimit)

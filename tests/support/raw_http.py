@@ -46,7 +46,7 @@ class Response(NamedTuple):
         """The machine-readable code of an error."""
         try:
             return str(json.loads(self.body)["error"]["code"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return ""
 
 
@@ -163,7 +163,7 @@ class Connection:
             self.close()
         return Response(status, response_headers, content)
 
-    async def stream(self, target: str, *, timeout_s: float = TIMEOUT_S) -> AsyncGenerator[Response, None]:
+    async def stream(self, target: str, *, timeout_s: float = TIMEOUT_S) -> AsyncGenerator[Response]:
         """Send a GET and yield the response head, then each chunk of the body as it arrives.
 
         Args:

@@ -74,7 +74,7 @@ def running_seaweedfs(folder: Path, host: str = LOOPBACK) -> Iterator[SeaweedFs]
         try:
             for name in (BUCKET, OTHER_BUCKET):  # SeaweedFS creates a bucket when an administrator writes to it.
                 obstore.put(server.open(f"s3://{name}"), "created", bytes(4_096))
-        except (BaseError, OSError):
+        except BaseError, OSError:
             return False
         return True
 

@@ -76,7 +76,7 @@ def reserve_port(port: int) -> bool:
     with socket.socket() as probe:
         try:
             probe.bind((LOOPBACK, port))
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             return False
     _reserved_ports.add(port)
     return True

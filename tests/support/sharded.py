@@ -56,7 +56,7 @@ class ShardNode:
 
     def __init__(
         self,
-        deployment: "Deployment",
+        deployment: Deployment,
         shard: int,
         kv: StallingKv,
         cache: MemoryDirectoryCache,

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest.mock import AsyncMock
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
@@ -40,14 +40,13 @@ from durable_streams_cluster.transport.interface import NullTransport
 from tests.cluster.replica.harness import make_single_replica
 from tests.support.event_loops import VirtualTimeLoop
 
-T = TypeVar("T")
 WALL_START_MS = 1_750_000_000_000
 """2025-06-15T15:06:40Z."""
 CONFIG = Config.from_arguments({"data-dir": "/somewhere"})
 DoneCallback = Callable[[BaseException | None], None]
 
 
-def simulate(main: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def simulate[T](main: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a coroutine function in virtual time."""
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(main())
@@ -74,7 +73,7 @@ class SimulatedClock:
 class SimulatedDisk:
     """Replacement for ``driver.disk_io.Disk`` without a thread. ``hold`` delays fsyncs; ``failure`` fails them."""
 
-    def __init__(self, kv: "StallingKv", loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, kv: StallingKv, loop: asyncio.AbstractEventLoop) -> None:
         self._kv = kv
         self._loop = loop
         self.hold = False

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterable, Awaitable, Iterator, Mapping, Sequenc
 from concurrent.futures import Future
 from functools import partial
 from os import PathLike
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from durable_streams_client import client
 from durable_streams_client._blocking.exit_flush import has_ended_by_ctrl_c
@@ -23,10 +23,8 @@ from durable_streams_client.streams.process_group import ProcessGroup
 from durable_streams_client.subscriptions import attempts, claim, subscription, worker
 from durable_streams_client.types import AppendResult, Page
 
-T = TypeVar("T")
 
-
-class Wrapper(Generic[T]):
+class Wrapper[T]:
     """An object of the asyncio API, and the loop on which it runs."""
 
     def __init__(self, loop: LoopThread, inner: T) -> None:
@@ -39,7 +37,7 @@ class Wrapper(Generic[T]):
         return self._loop
 
 
-class ForkSafeWrapper(Wrapper[T]):
+class ForkSafeWrapper[T](Wrapper[T]):
     """A wrapper that a forked child may use, because its object has no state that processes must not share."""
 
     @property
@@ -161,10 +159,10 @@ class Producer(Wrapper[producer.Producer]):
         super().__init__(loop, inner)
         self._queue = RecordQueue(loop, inner)
 
-    def _append(self, record: Any) -> "Future[AppendResult]":
+    def _append(self, record: Any) -> Future[AppendResult]:
         return self._enqueue(encode_record(record, self._get_content_type()), is_batch=False)
 
-    def _append_batch(self, data: Any) -> "Future[AppendResult]":
+    def _append_batch(self, data: Any) -> Future[AppendResult]:
         return self._enqueue(producer.encode_batch(data, self._get_content_type()), is_batch=True)
 
     def _get_content_type(self) -> str:
@@ -172,7 +170,7 @@ class Producer(Wrapper[producer.Producer]):
         handle = self.inner._stream
         return handle.content_type or self.loop.run(handle.get_content_type())
 
-    def _enqueue(self, data: bytes, *, is_batch: bool) -> "Future[AppendResult]":
+    def _enqueue(self, data: bytes, *, is_batch: bool) -> Future[AppendResult]:
         acknowledged = BlockingRecordFuture()
         self._queue.put([Record(data, is_batch, acknowledged)])
         return acknowledged
@@ -218,7 +216,7 @@ class Attempt(Wrapper[attempt.Attempt]):
         except DurableStreamError as error:
             raise self.loop.call(partial(self.inner._stop, error)) from None
 
-    def _run(self, work: Awaitable[T]) -> T:
+    def _run[T](self, work: Awaitable[T]) -> T:
         return self.loop.run(self.inner.run(work))
 
     def _run_process(
@@ -232,7 +230,7 @@ class Attempt(Wrapper[attempt.Attempt]):
         with ProcessGroup(args, cwd, env) as group:  # gevent cannot start a process on the client's thread.
             self._run(group.forward_output(self.inner.write))
 
-    def _iterate(self, source: AsyncIterable[T]) -> Iterator[T]:
+    def _iterate[T](self, source: AsyncIterable[T]) -> Iterator[T]:
         return self.loop.iterate(self.inner.iterate(source))
 
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callab
 from concurrent.futures import CancelledError, Executor, Future
 from contextvars import Context
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from durable_streams_client._blocking.exit_flush import flush_at_exit, running_loops
 from durable_streams_client._blocking.threads import (
@@ -22,8 +22,6 @@ from durable_streams_client._blocking.threads import (
 from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal, is_gevent_patched
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 from durable_streams_client.streams.iterators import ShieldedIterator
-
-T = TypeVar("T")
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
@@ -49,9 +47,9 @@ class _EventLoop(asyncio.SelectorEventLoop):
         for transport in list(self._transports.values()):  # type: ignore[attr-defined]
             transport.abort()
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self, executor: Executor | None, func: Callable[..., T], *args: Any
-    ) -> "asyncio.Future[T]":
+    ) -> asyncio.Future[T]:
         if executor is None and is_gevent_patched():
             # The workers of the default executor would be greenlets in this thread, which can block the loop.
             return asyncio.wrap_future(call_in_thread(func, *args), loop=self)
@@ -92,22 +90,22 @@ class LoopThread:
         self._closed = False
         self._tracked: set[Future[Any]] = set()
 
-    def for_this_process(self) -> "LoopThread":
+    def for_this_process(self) -> LoopThread:
         """Return this object, or the one that replaces it in a forked child."""
         return self._per_process.get()
 
-    def _create_replacement(self) -> "LoopThread":
+    def _create_replacement(self) -> LoopThread:
         replacement = LoopThread()
         replacement._per_process = self._per_process
         replacement._closed = self._closed
         return replacement
 
-    def track(self, future: "Future[Any]") -> None:
+    def track(self, future: Future[Any]) -> None:
         """Fail ``future`` if it is still pending when the loop closes. Must be called on the loop."""
         self._tracked.add(future)
         future.add_done_callback(self._tracked.discard)
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and return its result. An interrupt of the caller cancels it."""
         future: ThreadFuture[T] = ThreadFuture()
         try:
@@ -150,13 +148,13 @@ class LoopThread:
         else:
             coroutine.close()
 
-    async def run_async(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def run_async[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and await its result. The caller may be on any event loop, including this one."""
         if self.is_current_thread():
             return await coroutine
         return await asyncio.wrap_future(self.submit(coroutine))
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call a function on the loop's thread, directly if that is the current thread."""
 
         async def invoke() -> T:
@@ -164,7 +162,7 @@ class LoopThread:
 
         return function() if self.is_current_thread() else self.run(invoke())
 
-    def iterate(self, iterable: AsyncIterable[T]) -> Iterator[T]:
+    def iterate[T](self, iterable: AsyncIterable[T]) -> Iterator[T]:
         """Yield the items of an async iterable, fetching them on the loop without reading ahead.
 
         The items that a ``ShieldedIterator`` has fetched together cost one thread switch.
@@ -201,13 +199,13 @@ class LoopThread:
             self._check_open()
             loop.call_soon_threadsafe(callback)
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
         """Schedule a coroutine on the loop. The loop's own thread must not do this: waiting would deadlock it."""
         future: ThreadFuture[T] = ThreadFuture()
         self._schedule(coroutine, future)
         return future
 
-    def _schedule(self, coroutine: Coroutine[Any, Any, T], future: Future[T]) -> None:
+    def _schedule[T](self, coroutine: Coroutine[Any, Any, T], future: Future[T]) -> None:
         may_be_running = False
         try:
             self._check_caller()
@@ -306,7 +304,7 @@ class LoopThread:
         join_thread()
 
 
-class Handoff(Generic[T]):
+class Handoff[T]:
     """The transfer of an async iterator's items to a blocking caller. An interrupt loses no item.
 
     Attributes:
@@ -327,7 +325,7 @@ class Handoff(Generic[T]):
             return self.item
 
 
-def _start_task(coroutine: Coroutine[Any, Any, T], future: Future[T]) -> None:
+def _start_task[T](coroutine: Coroutine[Any, Any, T], future: Future[T]) -> None:
     """Run a coroutine in a task that completes ``future``. Cancelling either one cancels the other."""
     task = asyncio.create_task(coroutine)
 
@@ -339,7 +337,7 @@ def _start_task(coroutine: Coroutine[Any, Any, T], future: Future[T]) -> None:
     task.add_done_callback(partial(_copy_outcome, future))
 
 
-def _copy_outcome(future: Future[T], task: "asyncio.Task[T]") -> None:
+def _copy_outcome[T](future: Future[T], task: asyncio.Task[T]) -> None:
     if task.cancelled():
         future.cancel()
     if not future.set_running_or_notify_cancel():
@@ -359,6 +357,6 @@ async def _cancel_all_tasks() -> None:
     await asyncio.get_running_loop().shutdown_asyncgens()
 
 
-async def next_or_none(iterator: AsyncIterator[T]) -> T | None:
+async def next_or_none[T](iterator: AsyncIterator[T]) -> T | None:
     """Return the next item of an async iterator, or None at its end."""
     return await anext(iterator, None)

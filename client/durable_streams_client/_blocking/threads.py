@@ -15,12 +15,10 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 from durable_streams_client._internal.processes import INHERITED_OBJECT, is_gevent_patched
 from durable_streams_client.errors import ClientClosedError
-
-T = TypeVar("T")
 
 INTERRUPT_CHECK_INTERVAL_S = 0.5
 """The interval at which a waiting thread runs Python code. Only then does it receive an asynchronous exception."""
@@ -46,7 +44,7 @@ class _Condition(_thread.RLock):  # type: ignore[misc]
             self.wakers.pop()()
 
 
-class ThreadFuture(Future[T]):
+class ThreadFuture[T](Future[T]):
     """A future that another operating-system thread completes. A greenlet that waits for it lets the others run.
 
     A wait ends with the exception of a signal handler, of ``PyThreadState_SetAsyncExc``, or of gevent's ``Timeout`` or
@@ -166,7 +164,7 @@ def yield_to_greenlets() -> None:
         sys.modules["gevent"].sleep(0)
 
 
-def call_in_thread(function: Callable[..., T], *args: Any) -> Future[T]:
+def call_in_thread[T](function: Callable[..., T], *args: Any) -> Future[T]:
     """Call a function in a new operating-system thread, and return the future of its result."""
     future: ThreadFuture[T] = ThreadFuture()
     future.set_running_or_notify_cancel()

@@ -46,7 +46,7 @@ def _encode_text(text: str, content_type: str) -> bytes:
     if ";" in content_type and (charset := _CHARSET.search(content_type)):
         try:
             is_compatible = data.decode(charset[1]) == text
-        except (LookupError, UnicodeDecodeError):
+        except LookupError, UnicodeDecodeError:
             is_compatible = False
         if not is_compatible:
             raise ValueError(f"text is stored as UTF-8, but the stream's charset is {charset[1]}; pass encoded bytes")

@@ -3,9 +3,6 @@
 import os
 import sys
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 INHERITED_OBJECT = (
     "this object was created in another process. Only clients and their stream and subscription handles survive a "
@@ -13,7 +10,7 @@ INHERITED_OBJECT = (
 )
 
 
-class ProcessLocal(Generic[T]):
+class ProcessLocal[T]:
     """A value that each forked child replaces on its first access.
 
     The values of ancestors stay referenced, because their finalizers could disturb the sockets that the processes

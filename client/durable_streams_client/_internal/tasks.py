@@ -2,9 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
@@ -21,7 +19,7 @@ async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
             task.result()
 
 
-async def wait_shielded(future: asyncio.Future[T]) -> T:
+async def wait_shielded[T](future: asyncio.Future[T]) -> T:
     """Return the result of a future, which continues if the caller is cancelled.
 
     Use this if a failure after the cancellation is expected. In Python 3.14, ``asyncio.shield`` logs such a failure

@@ -10,7 +10,7 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import grpc
 
@@ -74,8 +74,6 @@ USAGE_PAGE_SIZE = 1000
 
 _RETRY_BACKUP_HINT = "Next step: run the backup again; files that are already stored are not uploaded twice"
 _CHECK_MEMBERS_HINT = "Next step: check the result with durable-streams admin members"
-
-T = TypeVar("T")
 
 
 class Diagnostics(NamedTuple):
@@ -405,7 +403,7 @@ class Admin:
         """Return the checkpoint of the first target that creates one. ``stack`` closes its channel."""
         return await self._try_targets(stack, targets, partial(self._request_checkpoint, shard=shard))
 
-    async def _request_checkpoint(self, target: str, channel: grpc.aio.Channel, shard: int) -> "Checkpoint":
+    async def _request_checkpoint(self, target: str, channel: grpc.aio.Channel, shard: int) -> Checkpoint:
         """Request a checkpoint and wait for its manifest. Raises OSError if none arrives."""
         call = AdminStub(channel).Checkpoint(metadata=(*self._metadata(), ("ds-shard", str(shard))))
         timeout_s = max(self._timeout_s, CHECKPOINT_TIMEOUT_S)
@@ -459,7 +457,7 @@ class Admin:
                 )
             await asyncio.sleep(RETRY_INTERVAL_S)
 
-    async def diagnose(self) -> "Diagnostics":
+    async def diagnose(self) -> Diagnostics:
         """Collect diagnostics from the targets and from every node that they know of.
 
         This also works while the cluster has no leader.
@@ -543,7 +541,7 @@ class Admin:
             assert not is_sent, "only connecting can raise OSError"
             return _describe_error(error)
 
-    async def _try_targets(
+    async def _try_targets[T](
         self,
         stack: AsyncExitStack,
         targets: Sequence[str],
@@ -624,7 +622,7 @@ class _ShardOperations:
     def __init__(
         self,
         target: str,
-        stub: "AdminAsyncStub",
+        stub: AdminAsyncStub,
         metadata: Callable[[], Any],
         topology: TopologyResponse,
         checkpoint: Callable[[int, Sequence[str]], Awaitable[Checkpoint]],
@@ -668,7 +666,7 @@ class _ShardOperations:
         checkpoint.discard()
 
 
-async def _as_admin_error(call: Awaitable[T]) -> T:
+async def _as_admin_error[T](call: Awaitable[T]) -> T:
     try:
         return await call
     except grpc.aio.AioRpcError as error:

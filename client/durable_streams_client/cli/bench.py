@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 from uuid import uuid4
 
 from durable_streams_client import errors
@@ -22,8 +22,6 @@ from durable_streams_client.streams.consumer import Consumer
 from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START
-
-T = TypeVar("T")
 
 PHASES: Mapping[str, str] = {
     "produce": "throughput of one Producer, until all records are acknowledged",
@@ -353,7 +351,7 @@ class _Phase:
         return f"{self._phase}: {self._records:,} records"
 
 
-async def _run_concurrently(*coroutines: Coroutine[Any, Any, T]) -> list[T]:
+async def _run_concurrently[T](*coroutines: Coroutine[Any, Any, T]) -> list[T]:
     """Run the coroutines concurrently. If one fails, cancel the others and raise its exception."""
     try:
         async with asyncio.TaskGroup() as group:

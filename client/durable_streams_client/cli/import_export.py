@@ -217,7 +217,7 @@ class RecordDecoder:
             return
         try:
             value = json.loads(line)
-        except (ValueError, RecursionError):  # A huge integer or a deep value, which is neither of the two forms.
+        except ValueError, RecursionError:  # A huge integer or a deep value, which is neither of the two forms.
             value = None
         if isinstance(value, str):
             try:
@@ -229,7 +229,7 @@ class RecordDecoder:
         elif isinstance(value, dict) and value.keys() == {"base64"}:
             try:
                 yield base64.b64decode(value["base64"], validate=True)
-            except (binascii.Error, TypeError, ValueError):
+            except binascii.Error, TypeError, ValueError:
                 raise ValueError(f"line {self._line_number}: invalid base64") from None
         else:
             raise ValueError(

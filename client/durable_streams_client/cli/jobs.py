@@ -210,7 +210,7 @@ def _find_outputs() -> list[int]:
     return [stdout] if os.path.sameopenfile(stdout, stderr) else [stdout, stderr]
 
 
-def _catch_signals(cleanup: contextlib.ExitStack) -> "asyncio.Future[int]":
+def _catch_signals(cleanup: contextlib.ExitStack) -> asyncio.Future[int]:
     """Return a future for the number of the first signal that asks this process to stop.
 
     After such a signal, only Ctrl-C gets its effect back. A repeated SIGHUP must not prevent the last marker.

@@ -31,10 +31,10 @@ class CommandParser(argparse.ArgumentParser):
         self,
         name: str,
         summary: str,
-        configure: Callable[["CommandParser"], None] | None = None,
+        configure: Callable[[CommandParser], None] | None = None,
         *,
         aliases: Sequence[str] = (),
-    ) -> "CommandParser":
+    ) -> CommandParser:
         """Add a subcommand and return its parser. ``configure`` is deferred until the subcommand is loaded."""
         if self._choices is None:
             metavar = "ACTION" if " " in self.prog else "COMMAND"
@@ -45,7 +45,7 @@ class CommandParser(argparse.ArgumentParser):
             command.defer(configure)
         return command
 
-    def defer(self, configure: Callable[["CommandParser"], None]) -> None:
+    def defer(self, configure: Callable[[CommandParser], None]) -> None:
         """Call ``configure`` with this parser when it is loaded."""
         self._deferred.append(configure)
 
@@ -60,7 +60,7 @@ class CommandParser(argparse.ArgumentParser):
         self.epilog = epilog
         self.set_defaults(handler=handler)
 
-    def resolve(self, argv: Sequence[str]) -> tuple["CommandParser", list[str]]:
+    def resolve(self, argv: Sequence[str]) -> tuple[CommandParser, list[str]]:
         """Load the command that ``argv`` names. Return its parser and the remaining arguments."""
         self.load()
         if argv and argv[0] in self.commands:

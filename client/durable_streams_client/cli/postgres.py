@@ -199,7 +199,7 @@ def _load_settings(options: argparse.Namespace, environ: Mapping[str, str]) -> d
     return settings
 
 
-def _build_config(settings: Mapping[str, Any], options: argparse.Namespace) -> "SyncConfig":
+def _build_config(settings: Mapping[str, Any], options: argparse.Namespace) -> SyncConfig:
     """Return the connector's configuration. Raises ValueError if a setting is missing or invalid."""
     from durable_streams_client.postgres import SyncConfig, TableConfig
 

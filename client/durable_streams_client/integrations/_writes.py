@@ -2,7 +2,6 @@
 
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.errors import StreamExistsError, StreamNotFoundError
@@ -10,10 +9,8 @@ from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.retry_loop import retry_request
 
-T = TypeVar("T")
 
-
-async def retry_write(write: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+async def retry_write[T](write: Callable[[], Awaitable[T]], timeout_s: float) -> T:
     """Call ``write`` until its outcome is known, for example after a leader change.
 
     ``write`` must take effect at most once, however often it is called.

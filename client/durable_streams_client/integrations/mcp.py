@@ -390,7 +390,7 @@ def _parse_call_id(body: bytes) -> str | None:
     """Return the ID of a JSON-RPC request, or None for any other body. The MCP SDK rejects an invalid one."""
     try:
         message = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if isinstance(message, dict) and "method" in message and "id" in message:
         return str(message["id"])

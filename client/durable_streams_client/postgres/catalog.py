@@ -165,7 +165,7 @@ class TableVersion(msgspec.Struct, frozen=True):
     partitions: frozenset[str]
     selection: frozenset[str]
 
-    def preserves_rows_of(self, old: "TableVersion") -> bool:
+    def preserves_rows_of(self, old: TableVersion) -> bool:
         """Return whether replication alone has kept the rows right since ``old``, if new partitions were empty."""
         # ALTER COLUMN TYPE ... USING changes both. VACUUM FULL changes only the file, and SET DEFAULT only the column.
         is_converted = self.filenode != old.filenode and self.column_xmins != old.column_xmins

@@ -216,7 +216,7 @@ class ControlStream:
         """Replace the errors of requests, so that callers do not attribute them to a tenant's stream."""
         try:
             yield
-        except (OffsetMismatchError, RetentionGoneError, StreamNotFoundError):
+        except OffsetMismatchError, RetentionGoneError, StreamNotFoundError:
             raise SessionInterruptedError("another process has changed the control stream") from None
         except DurableStreamError as error:
             message = f"cannot use the control stream {self._stream.path!r}: {error}"

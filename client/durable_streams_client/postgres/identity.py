@@ -58,7 +58,7 @@ class RepairPause(NamedTuple):
     end_s: float
 
     @classmethod
-    def after_snapshot(cls, table: Table, generation: int, start_s: float, end_s: float) -> "RepairPause":
+    def after_snapshot(cls, table: Table, generation: int, start_s: float, end_s: float) -> RepairPause:
         """Return the pause after a snapshot that ran between two monotonic times."""
         pause_s = max(_MIN_PAUSE_S, _PAUSE_FACTOR * (end_s - start_s))
         return cls(generation, table.has_full_identity, end_s + pause_s)

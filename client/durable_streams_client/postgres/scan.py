@@ -75,7 +75,7 @@ class TableScanner:
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def open(cls, config: SyncConfig, table: Table) -> AsyncIterator["TableScanner"]:
+    async def open(cls, config: SyncConfig, table: Table) -> AsyncIterator[TableScanner]:
         """Open a connection for one scan."""
         settings = {
             "statement_timeout": _STATEMENT_TIMEOUT,

@@ -10,7 +10,6 @@ An incomplete change is the exception: its row may stay wrong, so it requests an
 import asyncio
 import contextlib
 import logging
-import time
 from functools import partial
 
 import psycopg
@@ -34,6 +33,7 @@ from durable_streams_client.postgres.tables import TableTracker
 from durable_streams_client.postgres.tasks import for_each
 from durable_streams_client.postgres.transactions import TransactionAssembler
 from durable_streams_client.postgres.writer import MAX_BUFFERED_BYTES, StreamWriter
+from durable_streams_client.transport.clock import loop_time
 
 _MAX_QUEUED_BYTES = MAX_BUFFERED_BYTES // 2
 """A snapshot leaves the rest of the writer's buffer to replication."""
@@ -98,7 +98,7 @@ class Snapshotter:
         if table is None:
             return state.version is None
         pause = self._pauses.get(event_type)
-        return pause is None or not pause.applies(table, self._tables.generations[event_type], time.monotonic())
+        return pause is None or not pause.applies(table, self._tables.generations[event_type], loop_time())
 
     async def _try_snapshot(self, event_type: str) -> None:
         status = self._status
@@ -131,7 +131,7 @@ class Snapshotter:
         await self._replicator.catch_up(includes_unflushed=has_mutable_types)
         self._check_generation()
         log.info("starting a snapshot", extra={"fields": {"type": event_type}})
-        start_s = time.monotonic()
+        start_s = loop_time()
         covered_requests = self._tables.repair_requests[event_type]
         with contextlib.closing(RowIndex(event_type)) as index, self._assembler.record_changes(index):
             await self._writer.drain()
@@ -145,7 +145,7 @@ class Snapshotter:
         await self._replicator.acknowledge()
         await self._finish(table, covered_requests)
         if table is not None and self._tables.repair_requests[event_type]:
-            self._pauses[event_type] = RepairPause.after_snapshot(table, self._generation, start_s, time.monotonic())
+            self._pauses[event_type] = RepairPause.after_snapshot(table, self._generation, start_s, loop_time())
 
     async def _copy(self, table: Table, index: RowIndex) -> None:
         async with TableScanner.open(self._config, table) as scanner:

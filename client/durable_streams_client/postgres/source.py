@@ -76,7 +76,7 @@ class Source:
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def open(cls, config: SyncConfig, status: SyncStatus) -> AsyncIterator["Source"]:
+    async def open(cls, config: SyncConfig, status: SyncStatus) -> AsyncIterator[Source]:
         """Open the control connection. Closing it releases the lock."""
         settings = {"idle_session_timeout": str(round(config.takeover_timeout_s * 1000))}
         async with connect(config, settings, application_name=config.slot_name) as connection:

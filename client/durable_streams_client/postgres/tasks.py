@@ -2,9 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _CONCURRENCY = 8
 
@@ -13,7 +10,7 @@ class SessionInterruptedError(Exception):
     """The connector must start a new session, because its view of the streams or the database is out of date."""
 
 
-async def for_each(items: Iterable[T], action: Callable[[T], Awaitable[object]]) -> None:
+async def for_each[T](items: Iterable[T], action: Callable[[T], Awaitable[object]]) -> None:
     """Run an action for each item, several at a time. The first error cancels the others and is raised."""
     iterator = iter(items)
 

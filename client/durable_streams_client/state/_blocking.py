@@ -1,18 +1,14 @@
 """The hand-written base classes of ``state.sync``. See ``durable_streams_client._blocking.bases`` for the rules."""
 
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from durable_streams_client._blocking.bases import Wrapper
 from durable_streams_client._blocking.loop_thread import LoopThread
 from durable_streams_client._blocking.threads import yield_to_greenlets
 from durable_streams_client.state import db, rows
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-class Rows(Wrapper[rows.Rows[T]], Mapping[str, T]):
+class Rows[T](Wrapper[rows.Rows[T]], Mapping[str, T]):
     """A live, read-only mapping from keys to rows. Iteration uses a snapshot, so concurrent changes are safe."""
 
     def __getitem__(self, key: str) -> T:
@@ -27,7 +23,7 @@ class Rows(Wrapper[rows.Rows[T]], Mapping[str, T]):
     def __len__(self) -> int:
         return self._read(self.inner.__len__)
 
-    def _read(self, read: Callable[[], R]) -> R:
+    def _read[R](self, read: Callable[[], R]) -> R:
         """Read on the caller's thread, unless the rows have changed since the last read on the loop.
 
         The first read after a change waits for the loop, so no caller sees a part of an append.

@@ -7,7 +7,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from random import SystemRandom
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 from uuid import uuid4
 
 from durable_streams_client._internal.encoding import encode_json
@@ -29,8 +29,6 @@ from durable_streams_client.state.rows import Index, Rows, Watch
 from durable_streams_client.state.schema import Collection, StateSchema
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START, Offset, Page
-
-T = TypeVar("T")
 
 PREFETCH_DELAY_S = 0.001
 """A pause in which the request for the next page is sent. Decoding the current page then blocks the event loop."""
@@ -117,7 +115,7 @@ class StreamDB:
         if checkpoint is not None:
             self._import(checkpoint)
 
-    def __getitem__(self, collection: Collection[T]) -> Rows[T]:
+    def __getitem__[T](self, collection: Collection[T]) -> Rows[T]:
         """Return the live rows of a collection."""
         return cast("Rows[T]", self._rows[collection.type])
 
@@ -169,7 +167,7 @@ class StreamDB:
                 if not waiter.done():
                     waiter.set_exception(self._not_observed_error(txid))
 
-    async def _run_reader(self, loaded: "asyncio.Future[None]") -> None:
+    async def _run_reader(self, loaded: asyncio.Future[None]) -> None:
         backoff = Backoff(SystemRandom().random)
         is_retrying = False
         while True:
@@ -193,7 +191,7 @@ class StreamDB:
                         batch = self._new_batch()
                         batch.apply_page(page.data)
                         self._commit(batch, page)
-                except (RetentionGoneError, StreamNotFoundError):
+                except RetentionGoneError, StreamNotFoundError:
                     continue  # Reloading handles both a recreated stream and one whose old data was removed.
             return
 
@@ -230,7 +228,7 @@ class StreamDB:
         finally:
             next_page.cancel()
 
-    def _prefetch(self, offset: Offset) -> "asyncio.Task[Page]":
+    def _prefetch(self, offset: Offset) -> asyncio.Task[Page]:
         """Start reading a page in the background."""
         page = asyncio.create_task(self.stream.read(offset))
         page.add_done_callback(discard_exception)
@@ -319,7 +317,7 @@ class StreamDB:
         error.__cause__ = self.failure
         return error
 
-    def watch_query(self, query: Callable[[], T], callback: Callable[[T], None]) -> Watch:
+    def watch_query[T](self, query: Callable[[], T], callback: Callable[[T], None]) -> Watch:
         """Call a function with the result of a query, now and whenever the result changes.
 
         Args:

@@ -91,7 +91,7 @@ class ChangeBatch:
                 if headers.txid:
                     self.txids[headers.txid] = None
                 applied += 1
-        except (msgspec.DecodeError, InvalidRowError):  # The slow path can safely repeat the failing event.
+        except msgspec.DecodeError, InvalidRowError:  # The slow path can safely repeat the failing event.
             self.apply_events(parse_events(page)[applied:])
 
     def apply_events(self, events: Iterable[Event]) -> None:

@@ -5,15 +5,12 @@
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar
+from typing import Any, Literal, NamedTuple, Self
 from weakref import WeakValueDictionary
-
-T = TypeVar("T")
-K = TypeVar("K", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
-class RowChange(Generic[T]):
+class RowChange[T]:
     """The insertion, update or deletion of one row."""
 
     kind: Literal["insert", "update", "delete"]
@@ -29,7 +26,7 @@ class _Missing:
 
 
 MISSING: Any = _Missing()
-Listener = Callable[[Sequence[RowChange[T]]], None]
+type Listener[T] = Callable[[Sequence[RowChange[T]]], None]
 CallbackRunner = Callable[[Callable[[], object]], None]
 """A function that runs a user callback and catches its exceptions."""
 
@@ -43,7 +40,7 @@ class OptimisticRow(NamedTuple):
     """The row, or ``MISSING`` to hide the committed one."""
 
 
-class Rows(Mapping[str, T]):
+class Rows[T](Mapping[str, T]):
     """A live, read-only mapping from keys to rows. Iteration uses a snapshot, so concurrent changes are safe.
 
     Treat rows as immutable: to change one, write a new value through the ``StreamDB``.
@@ -124,7 +121,7 @@ class Rows(Mapping[str, T]):
 
     # -------------------------------------------------------------------------------------------------------- watching
 
-    def subscribe(self, listener: Listener[T], *, initial: bool = False) -> "Watch":
+    def subscribe(self, listener: Listener[T], *, initial: bool = False) -> Watch:
         """Call a function whenever rows change, starting immediately.
 
         Args:
@@ -141,7 +138,7 @@ class Rows(Mapping[str, T]):
             listener([RowChange("insert", key, value, None) for key, value in rows.items()])
         return Watch(lambda: self._listeners.pop(listener_id, None))
 
-    def index(self, key_function: Callable[[T], K]) -> "Index[K, T]":
+    def index[K: Hashable](self, key_function: Callable[[T], K]) -> Index[K, T]:
         """Create a secondary index.
 
         Args:
@@ -274,7 +271,7 @@ class Watch:
         self.close()
 
 
-class Index(Mapping[K, list[T]]):
+class Index[K: Hashable, T](Mapping[K, list[T]]):
     """A live secondary index that maps each index key to a list of rows. ``Rows.index`` creates it.
 
     An unknown index key returns an empty list.

@@ -1,7 +1,7 @@
 """Schemas: the type, model and primary key of each collection in a stream. No I/O."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -10,10 +10,8 @@ from durable_streams_client.state import model_adapters
 from durable_streams_client.state.events import Message, build_change
 from durable_streams_client.state.rows import MISSING
 
-T = TypeVar("T")
 
-
-class Collection(Generic[T]):
+class Collection[T]:
     """The definition of one type of row, and a factory for its change events.
 
     ::
@@ -221,7 +219,7 @@ class StateSchema:
         cls.collections = collections
 
 
-def _run_parser(parse: Callable[[Any], T], value: Any) -> T:
+def _run_parser[T](parse: Callable[[Any], T], value: Any) -> T:
     try:
         row = parse(value)
     except Exception as error:  # A user-supplied model function may raise any exception.

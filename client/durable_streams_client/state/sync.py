@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator
 from typing import Any, Self
 
 from durable_streams_client.state import _blocking, db
-from durable_streams_client.state._blocking import T
 from durable_streams_client.state.events import Message
 from durable_streams_client.state.materialize import MalformedHandler
 from durable_streams_client.state.rows import Listener, Watch
@@ -28,7 +27,7 @@ from durable_streams_client.sync import Stream
 __all__ = ["Rows", "StreamDB"]
 
 
-class Rows(_blocking.Rows[T]):
+class Rows[T](_blocking.Rows[T]):
     """A live, read-only mapping from keys to rows. Iteration uses a snapshot, so concurrent changes are safe."""
 
     def __iter__(self) -> Iterator[str]:
@@ -61,7 +60,7 @@ class Rows(_blocking.Rows[T]):
         """
         return self._where(predicate)
 
-    def subscribe(self, listener: Listener[T], *, initial: bool = False) -> "Watch":
+    def subscribe(self, listener: Listener[T], *, initial: bool = False) -> Watch:
         """Call a function whenever rows change, starting immediately.
 
         Args:
@@ -107,7 +106,7 @@ class StreamDB(_blocking.StreamDB):
             stream.loop, db.StreamDB(stream.inner, schema, checkpoint=checkpoint, on_malformed=on_malformed)
         )
 
-    def __getitem__(self, collection: Collection[T]) -> "Rows[T]":
+    def __getitem__[T](self, collection: Collection[T]) -> Rows[T]:
         """Return the live rows of a collection."""
         return Rows(self.loop, self.inner.__getitem__(collection))
 
@@ -131,7 +130,7 @@ class StreamDB(_blocking.StreamDB):
         """
         self.loop.run(self.inner.wait_for_txid(txid, timeout_s=timeout_s))
 
-    def watch_query(self, query: Callable[[], T], callback: Callable[[T], None]) -> "Watch":
+    def watch_query[T](self, query: Callable[[], T], callback: Callable[[T], None]) -> Watch:
         """Call a function with the result of a query, now and whenever the result changes.
 
         Args:

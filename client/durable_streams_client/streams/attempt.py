@@ -19,7 +19,7 @@ import subprocess
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Mapping, Sequence
 from os import PathLike
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from durable_streams_client._internal.encoding import SerializedJson, encode_json
 from durable_streams_client.errors import (
@@ -57,8 +57,6 @@ from durable_streams_client.types import (
     WriterLease,
     is_json,
 )
-
-T = TypeVar("T")
 
 PRODUCER_ID = "$attempt"
 WATCH_RETRY_DELAY_S = 1.0
@@ -176,7 +174,7 @@ class Attempt:
         with ProcessGroup(args, cwd, env) as group:
             await self.run(group.forward_output(self.write))
 
-    async def run(self, work: Awaitable[T]) -> T:
+    async def run[T](self, work: Awaitable[T]) -> T:
         """Await ``work`` on the client's event loop, and cancel it as soon as the attempt stops.
 
         Args:
@@ -197,7 +195,7 @@ class Attempt:
         self._check_running()
         return task.result()
 
-    def iterate(self, source: AsyncIterable[T]) -> AsyncIterator[T]:
+    def iterate[T](self, source: AsyncIterable[T]) -> AsyncIterator[T]:
         """Iterate over ``source`` on the client's event loop, and cancel it as soon as the attempt stops.
 
         Args:
@@ -211,7 +209,7 @@ class Attempt:
         """
         return shield_items(self._iterate(source))
 
-    async def _iterate(self, source: AsyncIterable[T]) -> AsyncGenerator[T, None]:
+    async def _iterate[T](self, source: AsyncIterable[T]) -> AsyncGenerator[T]:
         items: asyncio.Queue[Any] = asyncio.Queue()
         task = self._spawn(_forward(source, items))
         task.add_done_callback(lambda _task: items.put_nowait(_END))
@@ -476,7 +474,7 @@ class Attempt:
             if is_marker(message) and message[ATTEMPT_KEY] != self.number:
                 raise ProducerFencedError("a later attempt has started", message[ATTEMPT_KEY])
 
-    def _spawn(self, work: Awaitable[T]) -> "asyncio.Future[T]":
+    def _spawn[T](self, work: Awaitable[T]) -> asyncio.Future[T]:
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -530,7 +528,7 @@ def _describe_status(path: str, job: JobInfo) -> str:
     return f"the job {path!r} has {job.status}{reason}: its stream is closed"
 
 
-async def _forward(source: AsyncIterable[T], items: "asyncio.Queue[T]") -> None:
+async def _forward[T](source: AsyncIterable[T], items: asyncio.Queue[T]) -> None:
     """Pass on one item at a time. One task drives ``source``, as its timeouts and context variables require."""
     try:
         async for item in source:

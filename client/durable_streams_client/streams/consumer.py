@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from durable_streams_client.streams.cursor import DeliveryCursor
 from durable_streams_client.streams.fetcher import PageFetcher
@@ -19,8 +19,6 @@ from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds
 from durable_streams_common.fsync import delete_temporary_files, open_atomic
 from durable_streams_common.home import expand_home
 from durable_streams_common.text_files import read_text
-
-T = TypeVar("T")
 
 
 class OffsetStore(Protocol):
@@ -302,7 +300,7 @@ async def _resolve_start(offset: Offset | None, store: OffsetStore | None, name:
     return committed if committed is not None else START
 
 
-class _ItemIterator(AsyncIterator[T]):
+class _ItemIterator[T](AsyncIterator[T]):
     """The items of a consumer's pages. Unlike an async generator, it continues after a cancellation.
 
     A ``ShieldedIterator`` would move the cursor in the background, so that a commit could cover undelivered items.

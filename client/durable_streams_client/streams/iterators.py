@@ -8,21 +8,19 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Coroutine, Sequence
 from contextlib import aclosing, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from durable_streams_client._internal.tasks import discard_exception
 
-T = TypeVar("T")
 
-
-class ShieldedIterator(AsyncGenerator[T, None]):
+class ShieldedIterator[T](AsyncGenerator[T]):
     """The items of a generator of batches. Cancelling the wait for an item does not cancel the generator.
 
     A separate task fetches each batch on demand. If the caller is cancelled, its next call waits for the same task.
     Closing the iterator, or dropping the last reference to it, cancels that task and ends the generator.
     """
 
-    def __init__(self, batches: AsyncGenerator[Sequence[T], None]) -> None:
+    def __init__(self, batches: AsyncGenerator[Sequence[T]]) -> None:
         self._batches = batches
         self._items: deque[T] = deque()
         self._fetch: asyncio.Task[Sequence[T] | None] | None = None
@@ -73,10 +71,10 @@ class ShieldedIterator(AsyncGenerator[T, None]):
                 self._fetch.get_loop().call_soon_threadsafe(self._fetch.cancel)
 
 
-def shield_items(items: AsyncGenerator[T, None]) -> ShieldedIterator[T]:
+def shield_items[T](items: AsyncGenerator[T]) -> ShieldedIterator[T]:
     """Shield a generator of single items. This costs one task per item."""
 
-    async def iterate_batches() -> AsyncGenerator[Sequence[T], None]:
+    async def iterate_batches() -> AsyncGenerator[Sequence[T]]:
         async with aclosing(items):
             async for item in items:
                 yield [item]
@@ -84,5 +82,5 @@ def shield_items(items: AsyncGenerator[T, None]) -> ShieldedIterator[T]:
     return ShieldedIterator(iterate_batches())
 
 
-async def _fetch_batch(batches: AsyncGenerator[Sequence[T], None]) -> Sequence[T] | None:
+async def _fetch_batch[T](batches: AsyncGenerator[Sequence[T]]) -> Sequence[T] | None:
     return await anext(batches, None)

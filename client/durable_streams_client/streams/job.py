@@ -98,7 +98,7 @@ async def fetch_final_status(session: Session, path: str, last: JobInfo) -> JobI
     return derive_job(last, closed=True, lease_expired=(await head_job(session, path)).lease_expired)
 
 
-async def follow_job(session: Session, stream: StreamHandle, state: JobState | None) -> AsyncGenerator[JobState, None]:
+async def follow_job(session: Session, stream: StreamHandle, state: JobState | None) -> AsyncGenerator[JobState]:
     """Yield the states of a job. See ``Stream.follow_job``."""
     if state is None:
         head = await head_job(session, stream.path)

@@ -27,7 +27,7 @@ def find_marker_attempt(message: bytes) -> int | None:
         return None
     try:
         value = json.loads(message)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if is_marker(value) and type(value[ATTEMPT_KEY]) is int and 0 <= value[ATTEMPT_KEY] <= MAX_ATTEMPT:
         return int(value[ATTEMPT_KEY])

@@ -121,7 +121,7 @@ async def read_log(session: Session, path: str, before: LogCursor, lines: int) -
     return LogPage(data[start:], data[start:].decode(errors="replace"), earlier)
 
 
-async def follow_log(session: Session, stream: StreamHandle, lines: int | None) -> AsyncGenerator[LogUpdate, None]:
+async def follow_log(session: Session, stream: StreamHandle, lines: int | None) -> AsyncGenerator[LogUpdate]:
     """Yield the updates of a log. See ``Stream.follow_log``."""
     head = await head_job(session, stream.path)
     if lines is None:

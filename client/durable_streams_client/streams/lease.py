@@ -133,7 +133,7 @@ class LeaseKeeper:
         self._task = asyncio.get_running_loop().create_task(self._run(work), name="durable-streams-lease")
         self._task.add_done_callback(self._on_task_done)
 
-    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Fail an acquisition that other code has cancelled, such as ``asyncio.run`` at its end.
 
         ``_run`` cannot do this, because a task can be cancelled before it starts.

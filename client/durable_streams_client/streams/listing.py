@@ -27,7 +27,7 @@ async def iterate_listing(
     descending: bool,
     limit: int | None,
     timeout_s: float | None = None,
-) -> AsyncGenerator[Sequence[ListedStream], None]:
+) -> AsyncGenerator[Sequence[ListedStream]]:
     """Yield pages with up to ``limit`` streams in total, or all if that is None. See ``Client.list``."""
     count = 0
     while count != limit:
@@ -63,7 +63,7 @@ class NewestFollower:
         self._listing_backoff = Backoff(SystemRandom().random)
         self._listing_warning = RetryWarning(session.retry_log, prefix)
 
-    async def pages(self) -> AsyncGenerator[list[ListedStream], None]:
+    async def pages(self) -> AsyncGenerator[list[ListedStream]]:
         """Yield each new state of the page. Closing the generator cancels all requests."""
         attempt = partial(self._session.transport.watch_changes, self._prefix, self._on_change)
         watch = asyncio.create_task(repeat_until_fatal(attempt, self._watch_backoff, self._watch_warning))

@@ -80,11 +80,11 @@ class PrefixFollower:
         self._retry_warning = RetryWarning(session.retry_log, prefix)
         self._limit_monitor = ReadLimitMonitor(prefix)
 
-    def events(self) -> AsyncGenerator[PrefixEvent, None]:
+    def events(self) -> AsyncGenerator[PrefixEvent]:
         """Iterate over the events. Closing the iterator cancels all requests."""
         return ShieldedIterator(self._iterate_batches())
 
-    async def _iterate_batches(self) -> AsyncGenerator[list[PrefixEvent], None]:
+    async def _iterate_batches(self) -> AsyncGenerator[list[PrefixEvent]]:
         batch: list[PrefixEvent] = []
         watch = asyncio.create_task(self._watch_loop())
         monitor = asyncio.create_task(self._fail_at_limit())

@@ -234,7 +234,7 @@ def _serve() -> None:
                 continue
             reaper = threading.Thread(target=_supervise_with_input, args=[command, data, connection.send])
             reaper.start()
-    except (EOFError, OSError):  # The worker has closed the connection, or has died.
+    except EOFError, OSError:  # The worker has closed the connection, or has died.
         if command is not None and reaper is not None:
             _kill(command, reaper)
     finally:

@@ -105,7 +105,7 @@ class _Guard:
     def _read_reply(self) -> object:
         try:
             return self._connection.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             process_guard.kill_session(self._process.pid)
             raise ChildProcessError("the guard process exited before the command's processes") from None
 

@@ -668,7 +668,7 @@ class Producer:
 
     # -------------------------------------------------------------------------------------------------------- outcomes
 
-    def _on_response(self, batch: _Batch, done: "asyncio.Future[AppendResult]") -> None:
+    def _on_response(self, batch: _Batch, done: asyncio.Future[AppendResult]) -> None:
         error = None if done.cancelled() else done.exception()
         self._in_flight -= 1
         if self._failure is not None:

@@ -118,7 +118,7 @@ class Stream:
         metadata: Metadata | None = None,
         lease: WriterLease | None = None,
         timeout_s: float | None = None,
-    ) -> "Stream":
+    ) -> Stream:
         """Create a new stream that starts with this stream's data (PROTOCOL 4.2).
 
         Args:
@@ -447,9 +447,7 @@ class Stream:
             raise ValueError(f"count must be from 1 to {MAX_READ_COUNT}, not {count}")
         return shield_items(self._read_backward(count, before, timeout_s))
 
-    async def _read_backward(
-        self, count: int, before: Offset | None, timeout_s: float | None
-    ) -> AsyncGenerator[Page, None]:
+    async def _read_backward(self, count: int, before: Offset | None, timeout_s: float | None) -> AsyncGenerator[Page]:
         if before is None:  # Without `before`, a page that exceeds the size limit would omit the newest messages.
             before = (await self.head(timeout_s=timeout_s)).offset
         while True:
@@ -471,7 +469,7 @@ class Stream:
         store: OffsetStore | None = None,
         name: str = "",
         retry_timeout_s: float | None = None,
-    ) -> "Consumer":
+    ) -> Consumer:
         """Create a consumer that reads the existing data and then waits for new appends.
 
         Args:
@@ -507,7 +505,7 @@ class Stream:
         config: ProducerConfig | None = None,
         lease: WriterLease | None = None,
         renew_stream_lease: bool | None = None,
-    ) -> "Producer":
+    ) -> Producer:
         """Create an idempotent producer, which appends records exactly once and in order (PROTOCOL 5.2.1).
 
         Args:
@@ -546,7 +544,7 @@ class Stream:
             lease=lease or stream_lease,
         )
 
-    def attempt(self, *, lease_s: float = 10.0, retry_on: tuple[type[Exception], ...] = (Exception,)) -> "Attempt":
+    def attempt(self, *, lease_s: float = 10.0, retry_on: tuple[type[Exception], ...] = (Exception,)) -> Attempt:
         """Create an attempt of the job whose output this JSON stream holds. Use it as a context manager.
 
         Entering the block fences any earlier attempt at once, and tells readers to discard the earlier output. It

@@ -130,7 +130,7 @@ class Candidates:
         self._next_event = None
         try:
             page = received.result()
-        except (RetentionGoneError, StreamNotFoundError):  # The events expired, or the wake stream was replaced.
+        except RetentionGoneError, StreamNotFoundError:  # The events expired, or the wake stream was replaced.
             self._events = None
             await self.start()
             return True

@@ -91,7 +91,7 @@ class ClaimPool:
         task.add_done_callback(partial(self._end_task, name))
         self._tasks[name] = task
 
-    def _end_task(self, name: str, task: "asyncio.Task[None]") -> None:
+    def _end_task(self, name: str, task: asyncio.Task[None]) -> None:
         del self._tasks[name]
         if task.cancelled() or task.exception() is not None:
             self._failed_task = self._failed_task or task

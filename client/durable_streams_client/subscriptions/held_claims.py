@@ -81,7 +81,7 @@ class HeldClaims:
         subscriptions = self._session.transport.subscriptions
         try:
             return await subscriptions.claim(name, self._worker, idempotency_key, self._session.timeout())
-        except (NoWorkError, ClaimedError):
+        except NoWorkError, ClaimedError:
             pass
         except SubscriptionSuspendedError:  # A wake event follows when the subscription is resumed.
             log.warning("subscription is suspended", extra={"fields": {"subscription": name}})

@@ -133,7 +133,7 @@ class SubscriptionLeaseKeeper:
         """Return a stream's next append. If there is none, remove the stream from ``remaining``."""
         try:
             page = await self._read_retained(path)
-        except (StreamNotFoundError, RetentionGoneError):  # The next claim has the new offset, if work remains.
+        except StreamNotFoundError, RetentionGoneError:  # The next claim has the new offset, if work remains.
             fields = {"subscription": self.ref.subscription, "stream": path}
             log.warning("unprocessed data was deleted; skipping it", extra={"fields": fields})
             page = None
@@ -273,7 +273,7 @@ class SubscriptionLeaseKeeper:
         """Send one heartbeat, and return whether the server responded."""
         try:
             await self._send_ack([], done=False, timeout_s=timeout_s)
-        except (WorkLostError, SubscriptionNotFoundError):
+        except WorkLostError, SubscriptionNotFoundError:
             self.lost.set()
             self.stop_heartbeats()
         except DurableStreamError as error:

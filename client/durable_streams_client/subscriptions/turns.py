@@ -128,7 +128,7 @@ class TurnRunner:
         for task in self.turns:
             task.cancel()
 
-    def _end_turn(self, task: "asyncio.Task[None]") -> None:
+    def _end_turn(self, task: asyncio.Task[None]) -> None:
         self.scheduler.end_turn(self.turns.pop(task).stream)
         if task.cancelled() or task.exception() is not None:
             self._failed_turn = self._failed_turn or task

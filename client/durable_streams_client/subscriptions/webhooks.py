@@ -195,7 +195,7 @@ class WebhookReceiver:
         try:
             key.verify(decode_base64url(parts.get("ed25519", "")), timestamp.encode() + b"." + body)
             wake = Wake(json.loads(body))
-        except (InvalidSignature, ValueError, LookupError, TypeError):
+        except InvalidSignature, ValueError, LookupError, TypeError:
             raise WebhookVerificationError("invalid webhook signature or body") from None
         if not await self._accepts(wake.subscription):
             raise WebhookVerificationError(f"unexpected subscription {wake.subscription!r}")
@@ -211,7 +211,7 @@ class WebhookReceiver:
         session = self._key_source.session
         try:
             info = await session.transport.subscriptions.get(short_id, session.timeout(), is_brief=True)
-        except (PermissionDeniedError, SubscriptionNotFoundError):
+        except PermissionDeniedError, SubscriptionNotFoundError:
             return False
         self._subscriptions.add(info.id)
         return info.id == full_id
@@ -223,7 +223,7 @@ class WebhookReceiver:
                     self._fetched_s = self._now_s()
                     try:
                         self._keys = await self._fetch_keys()
-                    except (DurableStreamError, httpx.HTTPError):
+                    except DurableStreamError, httpx.HTTPError:
                         if key_id not in self._keys:
                             raise
         key = self._keys.get(key_id)

@@ -114,7 +114,7 @@ class LocalPostgres:
             child.send_signal(signal.SIGQUIT)
             child.wait()
 
-    def _spawn(self, *command: str | Path) -> "subprocess.Popen[bytes]":
+    def _spawn(self, *command: str | Path) -> subprocess.Popen[bytes]:
         if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
             user = _unprivileged_user()
             os.chown(self._directory, user.pw_uid, user.pw_gid)

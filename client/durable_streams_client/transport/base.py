@@ -127,7 +127,7 @@ class Transport(Protocol):
         """Return the shard that stores the stream at ``path``, or 0 if the transport knows of only one."""
         ...
 
-    def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
+    def begin_append(self, request: AppendRequest, timeout_s: float) -> asyncio.Future[AppendResult]:
         """Start an append, a close, or both, without waiting. A stream's appends are sent in call order."""
         ...
 
@@ -183,7 +183,7 @@ class Transport(Protocol):
 
     def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
-    ) -> LiveRead | AsyncGenerator[Page, None]:
+    ) -> LiveRead | AsyncGenerator[Page]:
         """Yield pages as data arrives, until the stream is closed.
 
         This is a single attempt on one node. After ``UnavailableError``, resume from the last page's ``next_offset``.

@@ -27,8 +27,8 @@ class LiveRead(AsyncIterator[Page]):
 class GeneratorRead(LiveRead):
     """A ``LiveRead`` of a generator, which a cancellation would end. This costs one task per page."""
 
-    def __init__(self, pages: AsyncGenerator[Page, None]) -> None:
-        self._pages: AsyncGenerator[Page, None] | None = pages
+    def __init__(self, pages: AsyncGenerator[Page]) -> None:
+        self._pages: AsyncGenerator[Page] | None = pages
         self._fetch: asyncio.Task[Page] | None = None
 
     async def __anext__(self) -> Page:
@@ -63,6 +63,6 @@ class GeneratorRead(LiveRead):
             await pages.aclose()
 
 
-async def _read_page(pages: AsyncGenerator[Page, None]) -> Page:
+async def _read_page(pages: AsyncGenerator[Page]) -> Page:
     # A task that ran `anext` directly would still refer to the generator after it has finished.
     return await anext(pages)

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import SystemRandom
-from typing import TypeVar
 
 from durable_streams_client._internal.retry import RequestKind, RetryState
 from durable_streams_client.errors import DurableStreamError
@@ -11,10 +10,8 @@ from durable_streams_client.transport.clock import loop_time
 
 RANDOM = SystemRandom()
 
-T = TypeVar("T")
 
-
-async def retry_request(
+async def retry_request[T](
     attempt: Callable[[], Awaitable[T]],
     kind: RequestKind,
     deadline_s: float,

@@ -36,11 +36,11 @@ class Session:
         self._flush_timers: WeakValueDictionary[float, FlushTimer] = WeakValueDictionary()
         self.retry_log = RetryLog()
 
-    def for_this_process(self) -> "Session":
+    def for_this_process(self) -> Session:
         """Return this session, or the one that replaces it in a forked child."""
         return self._per_process.get()
 
-    def _create_replacement(self) -> "Session":
+    def _create_replacement(self) -> Session:
         replacement = Session(self._create_transport, self._default_timeout_s)
         replacement._per_process = self._per_process
         replacement._closed = self._closed

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from pycrdt import Doc, TransactionEvent
 
@@ -30,7 +30,6 @@ RETRY_TIMEOUT_S = 20.0
 MAX_BATCH_BYTES = 1 << 20
 """The maximum total size of the updates in one append. A larger update is sent alone."""
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
@@ -202,7 +201,7 @@ async def append_updates(
     await call_with_retries(append, retry_timeout_s)
 
 
-async def call_with_retries(
+async def call_with_retries[T](
     operation: Callable[[], Awaitable[T]], retry_timeout_s: float, *, is_idempotent: bool = True
 ) -> T:
     """Call ``operation``, retrying transient failures, and ambiguous ones if it is idempotent.

@@ -13,7 +13,6 @@ import shutil
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.cold_tier.losses import LossMonitor
@@ -50,7 +49,6 @@ _REPAIR_ADVICE = (
     "Next step: run durable-streams admin repair-bucket REPOSITORY, or delete the streams that the leader's log names"
 )
 
-T = TypeVar("T")
 ReadFn = Callable[[], Awaitable[object]]
 SendFn = Callable[[CheckpointResponse], Awaitable[None]]
 
@@ -131,7 +129,7 @@ class CheckpointService:
         if count := self._driver.group.view.bucket_state().lost_objects:
             raise DataLoss(f"{count} objects are missing from the bucket or damaged. {_REPAIR_ADVICE}")
 
-    async def _clean_up(self, create_task: "asyncio.Future[CheckpointManifest] | None") -> None:
+    async def _clean_up(self, create_task: asyncio.Future[CheckpointManifest] | None) -> None:
         """Delete the checkpoint. Wait for its creation first, which continues even if the client has disconnected."""
         if create_task is not None:
             await asyncio.wait({create_task})
@@ -176,7 +174,7 @@ class CheckpointService:
         view = self._driver.group.view
         return view.applied, view.object_rows(0)
 
-    async def _run_quiesced(self, work: Callable[[], T]) -> T:
+    async def _run_quiesced[T](self, work: Callable[[], T]) -> T:
         """Run ``work`` on the disk thread while writes are paused. Raises Unavailable if it fails."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()

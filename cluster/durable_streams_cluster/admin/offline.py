@@ -102,7 +102,7 @@ def _exists(path: Path) -> bool:
     """Return whether ``path`` exists. Unlike ``Path.exists`` in Python 3.14, raise OSError if it is inaccessible."""
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

@@ -213,7 +213,7 @@ class _Stager:
         try:
             self._prepare()
             self._stage_pending()
-        except (ConfigError, DamagedBackupError, OSError, StorageError):
+        except ConfigError, DamagedBackupError, OSError, StorageError:
             # After any other error, such as an outage of the bucket or the repository, the next run resumes.
             for shard in reversed([*self.directories]):
                 self.cleaner.discard(self._staging_dir(shard))

@@ -21,7 +21,7 @@ from durable_streams_proto.v1.peer_pb2 import BucketStatus, ErasureStatus, Follo
 READ_BARRIER_TIMEOUT_S = 1.0
 """Timeout of the read barrier before a status report. If it expires, the reported membership may be stale."""
 
-_ROLES: Mapping[Role, "NodeStatusResponse.Role.ValueType"] = {
+_ROLES: Mapping[Role, NodeStatusResponse.Role.ValueType] = {
     Role.FOLLOWER: NodeStatusResponse.FOLLOWER,
     Role.PRE_CANDIDATE: NodeStatusResponse.CANDIDATE,
     Role.CANDIDATE: NodeStatusResponse.CANDIDATE,
@@ -164,7 +164,7 @@ class StatusReporter:
         try:
             async with asyncio.timeout(READ_BARRIER_TIMEOUT_S):
                 await self._driver.group.read_barrier()
-        except (TimeoutError, ClusterError):
+        except TimeoutError, ClusterError:
             return False
         return True
 

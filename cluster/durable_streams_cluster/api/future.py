@@ -64,7 +64,7 @@ class WriteFuture(msgspec.Struct, eq=False):
                     _log.exception("write result callback failed")
             self._callbacks = ()  # A callback may refer to this future, and a subclass holds the command.
 
-    def follow(self, next_stage: "WriteFuture") -> None:
+    def follow(self, next_stage: WriteFuture) -> None:
         """Pass the client on to the next stage of the write path, and take the result from it."""
         next_stage.client = self.client
         next_stage.add_done_callback(self.set_result)

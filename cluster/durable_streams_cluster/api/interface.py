@@ -158,7 +158,7 @@ class Page(msgspec.Struct, forbid_unknown_fields=True):
         """Whether the offsets within the page can be computed from the lengths of its bodies."""
         return self.start.generation == self.next.generation and self.is_contiguous
 
-    def slice_from(self, at: Offset) -> "Page | None":
+    def slice_from(self, at: Offset) -> Page | None:
         """Return the rest of the page from ``at``, or None unless one of its appends is known to start there."""
         if at == self.start:
             return self
@@ -238,7 +238,7 @@ class Listing(EncodedStruct, frozen=True):
     next: str | None
     """The value of ``after`` for the next page, or None if this is the last one. The next page may have no streams."""
 
-    def hide_fork_sources(self, may_list: Callable[[str], bool]) -> "Listing":
+    def hide_fork_sources(self, may_list: Callable[[str], bool]) -> Listing:
         """Return the page without the source paths that the caller may not list. They may belong to another tenant."""
         streams = [
             stream if stream.forked_from is None or may_list(stream.forked_from) else replace(stream, forked_from=None)
@@ -336,7 +336,7 @@ class ReadSource(Protocol):
         ...
 
 
-async def resolve_fork_content_type(streams: "StreamService", path: str, source: str) -> str:
+async def resolve_fork_content_type(streams: StreamService, path: str, source: str) -> str:
     """Return the content type to assume for the body of a fork request that specifies none.
 
     It is the type of the source or, failing that, of the stream that already exists at ``path``. If neither exists, it
@@ -349,7 +349,7 @@ async def resolve_fork_content_type(streams: "StreamService", path: str, source:
     return DEFAULT_CONTENT_TYPE
 
 
-async def confirm_existing(streams: "StreamService", command: Create) -> Created | ConfigMismatch | None:
+async def confirm_existing(streams: StreamService, command: Create) -> Created | ConfigMismatch | None:
     """Return the outcome that a create command has on an existing stream, or None if only submitting it can tell.
 
     The command is not submitted, so it cannot create a stream even if a delete is in flight. The TTL is not renewed.
@@ -375,7 +375,7 @@ async def confirm_existing(streams: "StreamService", command: Create) -> Created
 
 
 async def check_json_append(
-    streams: "StreamService", path: str
+    streams: StreamService, path: str
 ) -> NotFound | SoftDeleted | StreamClosed | TypeMismatch | None:
     """Return the rejection that takes precedence over the invalid JSON body of an append, if any (PROTOCOL 5.2)."""
     info = await streams.head(path)

@@ -6,16 +6,13 @@ shard number. The calling code is the same for one shard as for many.
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from durable_streams_proto.slots import SlotMap
 
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-
 
 @dataclass(frozen=True)
-class Method(Generic[Request, Response]):
+class Method[Request, Response]:
     """A call that shards make to each other, or that gateways make to nodes.
 
     Attributes:
@@ -32,12 +29,14 @@ class Method(Generic[Request, Response]):
 class CallServer(Protocol):
     """A registry of call handlers."""
 
-    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
+    def serve[Request, Response](
+        self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]
+    ) -> None:
         """Register this node's handler for ``call``."""
         ...
 
-    def serve_stream(
-        self, method: Method[Request, Response], handler: Callable[[Request], AsyncGenerator[Response, None]]
+    def serve_stream[Request, Response](
+        self, method: Method[Request, Response], handler: Callable[[Request], AsyncGenerator[Response]]
     ) -> None:
         """Register this node's handler for ``stream``."""
         ...
@@ -56,7 +55,7 @@ class ShardCalls(CallServer, Protocol):
         """The assignment of slots to shards."""
         ...
 
-    async def call(
+    async def call[Request, Response](
         self, shard: int, method: Method[Request, Response], request: Request, *, timeout_s: float
     ) -> Response:
         """Call the shard's leader if it is known, otherwise any member. A call that was sent is never retried.
@@ -71,7 +70,9 @@ class ShardCalls(CallServer, Protocol):
         """
         ...
 
-    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncGenerator[Response, None]:
+    def stream[Request, Response](
+        self, shard: int, method: Method[Request, Response], request: Request
+    ) -> AsyncGenerator[Response]:
         """Call a streaming method. The handler is paused while the caller does not consume its responses.
 
         Raises:
@@ -84,7 +85,7 @@ class ShardCalls(CallServer, Protocol):
 class ControlCalls(Protocol):
     """A gateway's calls to any node, which executes them like requests to its own API."""
 
-    async def call(
+    async def call[Request, Response](
         self,
         method: Method[Request, Response],
         request: Request,
@@ -100,6 +101,8 @@ class ControlCalls(Protocol):
         """
         ...
 
-    async def query(self, method: Method[Request, Response], request: Request, *, timeout_s: float) -> Response:
+    async def query[Request, Response](
+        self, method: Method[Request, Response], request: Request, *, timeout_s: float
+    ) -> Response:
         """Call a method that changes nothing. It is repeated, and never raises ``OutcomeUnknown``."""
         ...

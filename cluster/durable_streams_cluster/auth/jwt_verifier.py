@@ -76,7 +76,7 @@ def parse_jwks(text: str | bytes, algorithms: Sequence[str]) -> tuple[PublicKey,
     try:
         document = json.loads(text)
         jwks = [] if document["keys"] == [] else jwt.PyJWKSet.from_dict(document).keys
-    except (jwt.PyJWTError, ValueError, RecursionError, AttributeError, KeyError, TypeError):
+    except jwt.PyJWTError, ValueError, RecursionError, AttributeError, KeyError, TypeError:
         raise ValueError("invalid JWKS: expected a JWK set with at least one public key") from None
     keys = tuple(
         PublicKey(jwk.key_id, jwk.algorithm_name, jwk, _fingerprint_jwk(jwk))
@@ -104,7 +104,7 @@ def unverified_issuer(token: str) -> str:
         raise InvalidTokenError(f"token is longer than {MAX_TOKEN_BYTES} bytes")
     try:
         claims = jwt.decode(token, options={"verify_signature": False})
-    except (jwt.PyJWTError, ValueError):
+    except jwt.PyJWTError, ValueError:
         raise InvalidTokenError("unknown or malformed token") from None
     issuer = claims.get("iss")
     return issuer if isinstance(issuer, str) else ""
@@ -147,7 +147,7 @@ def verify(token: str, issuer: Issuer, keys: Sequence[PublicKey], now_ms: int) -
 def _unverified_header(token: str) -> dict[str, Any]:
     try:
         return jwt.get_unverified_header(token)
-    except (jwt.PyJWTError, ValueError):
+    except jwt.PyJWTError, ValueError:
         raise InvalidTokenError("unknown or malformed token") from None
 
 
@@ -181,7 +181,7 @@ def _verify_signature(
             ) from None
         except jwt.InvalidAudienceError:
             raise InvalidTokenError("token audience (aud) is missing or does not match") from None
-        except (jwt.PyJWTError, ValueError):
+        except jwt.PyJWTError, ValueError:
             raise InvalidTokenError("token has an invalid claim") from None
     raise InvalidTokenError("token signature is invalid")
 

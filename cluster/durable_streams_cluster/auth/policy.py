@@ -36,7 +36,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Annotated, Literal, TypeVar, get_args
+from typing import Annotated, Literal, get_args
 from urllib.parse import quote, urlsplit
 
 import msgspec
@@ -48,9 +48,6 @@ from durable_streams_cluster.auth.scopes import PROXY, Scopes
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.config.schema import Address
 from durable_streams_common.parsing import parse_size
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 AsymmetricAlgorithm = Literal["RS256", "ES256", "EdDSA"]
 """Public-key algorithms that an external issuer may use.
@@ -285,7 +282,7 @@ def parse(text: str) -> Policy:
     )
 
 
-def _unique_dict(table_name: str, pairs: list[tuple[Key, Value]]) -> dict[Key, Value]:
+def _unique_dict[Key, Value](table_name: str, pairs: list[tuple[Key, Value]]) -> dict[Key, Value]:
     result = dict(pairs)
     if len(result) != len(pairs):
         raise ValueError(f"duplicate [[{table_name}]] entries")

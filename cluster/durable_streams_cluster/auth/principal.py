@@ -57,7 +57,7 @@ class Principal:
     def __post_init__(self) -> None:
         self.is_anonymous = self.credential == ANONYMOUS_CREDENTIAL
 
-    def for_user(self, user: str) -> "Principal":
+    def for_user(self, user: str) -> Principal:
         """Return the principal of one of this backend's users. The caller must give it a rate limiter of its own."""
         # No other principal has a line feed in its name, because an unprintable subject is replaced by its digest.
         return replace(self, name=f"{self.name or ''}\n{user}", is_delegated=True)

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.auth.principal import Authorize, Principal
@@ -27,8 +27,6 @@ GRACE_PERIOD_S = RECONNECT_JITTER_S + 0.5
 """Time from a policy change to the check. Noticing a change takes up to 2 s, and the total must stay below 5 s."""
 CHECKS_PER_SLICE = 100
 """Number of checks that start in one event loop iteration."""
-
-T = TypeVar("T")
 
 
 class AccessRevoked(Exception):
@@ -60,7 +58,7 @@ class RevocationMonitor:
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def cancel_on_revocation(self, principal: Principal, authorize: Authorize, operation: Awaitable[T]) -> T:
+    async def cancel_on_revocation[T](self, principal: Principal, authorize: Authorize, operation: Awaitable[T]) -> T:
         """Await an authorized operation, and cancel it if ``authorize`` fails under a later policy.
 
         Raises:

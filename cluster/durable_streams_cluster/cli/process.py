@@ -14,7 +14,6 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from durable_streams_client.cli.parser import CommandParser, Handler
 from durable_streams_cluster.cli.shutdown import EXIT_GRACE_S, ShutdownWatchdog, exit_now
@@ -55,8 +54,7 @@ _MACOS_OPEN_MAX = 10_240
 
 _log = logging.getLogger(__name__)
 
-ConfigT = TypeVar("ConfigT", bound=ServerConfig)
-ServerMain = Callable[[ConfigT, asyncio.Event, Callable[[str], None]], Awaitable[None]]
+type ServerMain[ConfigT: ServerConfig] = Callable[[ConfigT, asyncio.Event, Callable[[str], None]], Awaitable[None]]
 """A server's main coroutine. It serves with the configuration until the event is set, then drains.
 
 It calls the callback once, with the ready line.
@@ -75,7 +73,7 @@ def reports_config_errors(handler: Handler) -> Handler:
     return run
 
 
-def serve(
+def serve[ConfigT: ServerConfig](
     config: ConfigT,
     main: ServerMain[ConfigT],
     *,
@@ -129,7 +127,9 @@ def _configure_malloc() -> None:
         mallopt(_M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD_BYTES)  # The ratio that glibc keeps by default.
 
 
-async def _run(config: ConfigT, main: ServerMain[ConfigT], watchdog: ShutdownWatchdog, is_worker: bool) -> None:
+async def _run[ConfigT: ServerConfig](
+    config: ConfigT, main: ServerMain[ConfigT], watchdog: ShutdownWatchdog, is_worker: bool
+) -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     stopping = asyncio.Event()
     watchdog.subscribe(partial(asyncio.get_running_loop().call_soon_threadsafe, stopping.set))

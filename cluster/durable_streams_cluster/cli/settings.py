@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NoReturn
 
-from durable_streams_cluster.cli.process import ConfigT
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.environment import unknown_env_warnings
 from durable_streams_cluster.config.node import move_listeners
@@ -49,7 +48,7 @@ def add_settings(parser: argparse.ArgumentParser, config_type: type[ServerConfig
                 group.add_argument(flag, metavar=setting.type.metavar, dest=setting.key, help=text)
 
 
-def load_config(
+def load_config[ConfigT: ServerConfig](
     config_type: type[ConfigT], parser: argparse.ArgumentParser, argv: Sequence[str], environ: Mapping[str, str]
 ) -> tuple[ConfigT, int | None]:
     """Build a configuration from the flags, the environment and the file. Raises ConfigError.

@@ -11,10 +11,7 @@ import signal
 import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
-from typing import Any, Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
-T = TypeVar("T")
+from typing import Any
 
 MAX_LINE_BYTES = 64 * 1024
 """Lines of output longer than this many bytes are split."""
@@ -27,7 +24,7 @@ def send_heartbeats() -> None:
     asyncio.get_running_loop().call_later(HEARTBEAT_INTERVAL_S, send_heartbeats)
 
 
-class ProcessSupervisor(Generic[K]):
+class ProcessSupervisor[K: Hashable]:
     """The owner of child processes, each identified by a key. The caller decides when to restart a child."""
 
     def __init__(
@@ -158,7 +155,7 @@ class ProcessSupervisor(Generic[K]):
                 self._on_log(key, line)
 
 
-async def gather_until(event: asyncio.Event, awaitables: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_until[T](event: asyncio.Event, awaitables: Iterable[Awaitable[T]]) -> list[T]:
     """Return the results of all ``awaitables``. If ``event`` is set first, return the results so far.
 
     The first error propagates. In every case, the unfinished awaitables are cancelled.

@@ -38,7 +38,7 @@ class _PendingObject:
     started_s: float = 0.0
     size: int = 0
     parts: list[bytes] = field(default_factory=list)
-    digest: "hashlib._Hash" = field(default_factory=hashlib.sha256)
+    digest: hashlib._Hash = field(default_factory=hashlib.sha256)
     extents: list[ColdExtent] = field(default_factory=list)
     """The extent of each part, without its object number."""
     ends: dict[StreamRef, int] = field(default_factory=dict)
@@ -234,7 +234,7 @@ def parse_object_number(path: str) -> int:
     return int(match[1]) if match else 0
 
 
-def _verify(row: ObjectRow, stored: bytes, extents: list[ColdExtent]) -> Generator[None, None, None]:
+def _verify(row: ObjectRow, stored: bytes, extents: list[ColdExtent]) -> Generator[None]:
     """Decrypt each block with its extent, which proves both the object and the extent to be correct."""
     for extent in extents:
         if decrypt_block(extent, stored) is None:

@@ -95,7 +95,7 @@ class UnknownFormat(Unavailable):
     """A message or a record from a newer build has a field, a tag or a value that this build does not know."""
 
     @classmethod
-    def describe(cls, subject: str, cause: object) -> "UnknownFormat":
+    def describe(cls, subject: str, cause: object) -> UnknownFormat:
         """Return the error for ``subject``, which a decoder has rejected because of ``cause``."""
         return cls(f"{subject} has the format of a newer version ({cause}): upgrade all nodes and gateways")
 
@@ -166,7 +166,7 @@ class NewerBuildRequired(StorageError):
     """The data can only be applied by a newer build. The store itself is intact."""
 
     @classmethod
-    def describe(cls, subject: str, cause: object) -> "NewerBuildRequired":
+    def describe(cls, subject: str, cause: object) -> NewerBuildRequired:
         """Return the error for stored data, which a decoder has rejected because of ``cause``."""
         return cls(
             f"cannot decode {subject}: a newer version wrote it ({cause}). Next step: run that version on this node"

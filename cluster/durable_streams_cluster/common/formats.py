@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 from functools import cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import inspect
@@ -31,8 +31,6 @@ RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.NamedT
 
 _UNKNOWN_ELEMENT = re.compile(r"Object contains unknown field|Expected `array` of at most|Invalid (enum )?value")
 _WRONG_TUPLE_LENGTH = re.compile(r"Expected `array` of length (?:\d+ to )?(?P<expected>\d+), got (?P<actual>\d+)")
-
-T = TypeVar("T")
 
 
 class EncodedStruct(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -184,7 +182,7 @@ def is_from_newer_build(error: Exception) -> bool:
     return _UNKNOWN_ELEMENT.match(str(error)) is not None
 
 
-def decode_json(data: bytes, value_type: type[T], subject: str) -> T:
+def decode_json[T](data: bytes, value_type: type[T], subject: str) -> T:
     """Decode a record that a node keeps in an internal stream. ``subject`` names it in errors.
 
     Raises:
@@ -195,7 +193,7 @@ def decode_json(data: bytes, value_type: type[T], subject: str) -> T:
     return value
 
 
-def decode_msgpack(data: bytes, value_type: type[T], subject: str) -> T:
+def decode_msgpack[T](data: bytes, value_type: type[T], subject: str) -> T:
     """Decode the request or the response of a call. The errors are those of ``decode_json``."""
     value: T = _decode(msgspec.msgpack.decode, data, value_type, subject)
     return value

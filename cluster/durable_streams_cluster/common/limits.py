@@ -129,7 +129,7 @@ class MemoryShares:
     """The index of one state compaction, at 32 bytes per changed row. More rows need several compactions."""
 
     @classmethod
-    def from_budget(cls, budget: int) -> "MemoryShares":
+    def from_budget(cls, budget: int) -> MemoryShares:
         """Divide a budget of ``budget`` bytes."""
         return cls(
             cache_bytes=budget // 4,
@@ -359,7 +359,7 @@ class UnauthenticatedLimits:
     """
 
     @classmethod
-    def for_http(cls, limits: Limits) -> "UnauthenticatedLimits":
+    def for_http(cls, limits: Limits) -> UnauthenticatedLimits:
         """Return the budget of the HTTP listener of a node or gateway."""
         connections = limits.max_unauthenticated_connections or max(limits.max_connections // 8, 16)
         return cls(
@@ -367,7 +367,7 @@ class UnauthenticatedLimits:
         )
 
     @classmethod
-    def for_grpc(cls, limits: "GrpcLimits") -> "UnauthenticatedLimits":
+    def for_grpc(cls, limits: GrpcLimits) -> UnauthenticatedLimits:
         """Return the gRPC listener's budget. The initial permits cover a TLS handshake and the largest metadata."""
         return cls(connections=max(limits.connections // 8, 16), permits_per_s=500, initial_permits=4)
 
@@ -402,7 +402,7 @@ class DiskPlan:
     """
 
     @classmethod
-    def for_disk(cls, limits: Limits, disk_size: int) -> "DiskPlan":
+    def for_disk(cls, limits: Limits, disk_size: int) -> DiskPlan:
         """Return the budget for a file system of ``disk_size`` bytes."""
         reserve = limits.disk_reserve or min(DISK_RESERVE_BYTES, disk_size // 8)
         # All stores on a disk see the same free space. Each keeps the whole reserve free, but uses only its share.
@@ -428,13 +428,13 @@ class FilePlan:
     """Whether each gRPC connection takes three descriptors instead of one; see ``grpc_api.relay``."""
 
     @classmethod
-    def for_connections(cls, connections: int, *, in_memory: bool, relays_grpc: bool = False) -> "FilePlan":
+    def for_connections(cls, connections: int, *, in_memory: bool, relays_grpc: bool = False) -> FilePlan:
         """Return the budget for ``connections`` HTTP connections."""
         store_files = 0 if in_memory else STORE_OPEN_FILES
         ops_files = OPS_CONNECTIONS + max_lingering(OPS_CONNECTIONS)
         return cls(store_files + OTHER_OPEN_FILES + ops_files, connections, relays_grpc)
 
-    def limited_to(self, files: int) -> "FilePlan":
+    def limited_to(self, files: int) -> FilePlan:
         """Return this budget with the connection limit lowered, possibly to zero, to fit ``files`` descriptors."""
         fitting_count = bisect_right(range(self.connections + 1), files - self.reserved, key=self._files_for)
         return FilePlan(self.reserved, max(fitting_count - 1, 0), self.relays_grpc)
@@ -485,7 +485,7 @@ class GrpcLimits:
         return max(self.unfinished_bytes // (2 * RESERVE_ALLOWANCES), min(self.unfinished_bytes // 8, MIB))
 
     @classmethod
-    def from_limits(cls, limits: Limits) -> "GrpcLimits":
+    def from_limits(cls, limits: Limits) -> GrpcLimits:
         """Derive the gRPC limits from a node's limits."""
         message_bytes = max(limits.max_append_bytes, MIB) + 64 * KIB
         return cls(

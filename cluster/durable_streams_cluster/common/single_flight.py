@@ -4,19 +4,16 @@ import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
-
-KeyT = TypeVar("KeyT", bound=Hashable)
-ResultT = TypeVar("ResultT")
+from typing import Any
 
 
 @dataclass(eq=False, slots=True)
-class _Flight(Generic[ResultT]):
+class _Flight[ResultT]:
     task: asyncio.Task[ResultT]
     waiters: int = 0
 
 
-class SingleFlight(Generic[KeyT, ResultT]):
+class SingleFlight[KeyT: Hashable, ResultT]:
     """A registry of tasks, each of which serves all concurrent callers with the same key."""
 
     def __init__(self) -> None:

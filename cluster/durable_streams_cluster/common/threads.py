@@ -11,10 +11,7 @@ from collections.abc import Callable, Hashable, Iterable
 from concurrent.futures import Future, wait
 from functools import partial
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 FILE_READ_TIMEOUT_S = 5.0
 """The deadline for reading a small configuration file."""
@@ -24,7 +21,7 @@ DISK_TIMEOUT_S = 60.0
 """The deadline for a file operation in the data directory, which may queue behind the store's writes."""
 
 
-async def compute(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def compute[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run a function that does no I/O in the shared thread pool, and return its result."""
     return await asyncio.to_thread(function, *args, **kwargs)
 
@@ -54,11 +51,11 @@ class BlockingRunner:
         """The key and the function of each call that has not started, in order of arrival."""
         self._thread_counts = Counter[Hashable]()
 
-    async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function in a thread, and return its result. Raises TimeoutError, an OSError, at the deadline."""
         return await self.run_for(None, partial(function, *args, **kwargs))
 
-    async def run_for(self, key: Hashable, function: Callable[[], T]) -> T:
+    async def run_for[T](self, key: Hashable, function: Callable[[], T]) -> T:
         """Do the same as :meth:`run`, on the threads of ``key``, such as a host name."""
         future = Future[T]()
         deadline = asyncio.timeout(self._timeout_s)
@@ -74,7 +71,7 @@ class BlockingRunner:
             with self._lock:
                 self._waiting.pop(future, None)
 
-    async def read_files(self, paths: Iterable[str | Path | None], function: Callable[[], T]) -> T:
+    async def read_files[T](self, paths: Iterable[str | Path | None], function: Callable[[], T]) -> T:
         """Do the same as :meth:`run`, on the threads of the files that are now at ``paths``. None is ignored.
 
         Reads that hang forever would otherwise keep every thread, also after the operator has replaced the file.
@@ -83,7 +80,7 @@ class BlockingRunner:
         inodes = await self.run_for(files, partial(_find_inodes, files))
         return await self.run_for(inodes, function)
 
-    def run_at_startup(self, function: Callable[[], T]) -> T:
+    def run_at_startup[T](self, function: Callable[[], T]) -> T:
         """Do the same as :meth:`run`, but block the calling thread. Use this only before the process serves."""
         future = Future[T]()
         self._submit(future, future, function)
@@ -127,6 +124,6 @@ def _find_inodes(paths: Iterable[Path]) -> tuple[tuple[int, int], ...]:
     return tuple((status.st_dev, status.st_ino) for status in map(Path.stat, paths))
 
 
-async def run_store_call(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_store_call[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Open, repair or close the store in a thread of its own. There is no deadline, because recovery may be long."""
     return await BlockingRunner("opening or closing the store", timeout_s=None).run(function, *args, **kwargs)

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
-from typing import TypeVar
 
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB, MIB
@@ -18,8 +17,6 @@ from durable_streams_cluster.common.threads import compute
 SIZE_CLASS_LIMITS = (64 * KIB, 2 * MIB, 64 * MIB)
 """The largest job in each size class, in bytes. One more class holds all larger jobs."""
 SIZE_CLASSES = range(len(SIZE_CLASS_LIMITS) + 1)
-
-T = TypeVar("T")
 
 
 def size_class(size_bytes: int) -> int:
@@ -48,11 +45,11 @@ class WorkQueue:
         finally:
             queue.release()
 
-    async def run_in_thread(self, size_bytes: int, job: Callable[[], T]) -> T:
+    async def run_in_thread[T](self, size_bytes: int, job: Callable[[], T]) -> T:
         """Wait for a permit, and return the result of running ``job`` in a thread."""
         return await self.run_uncancellable(size_bytes, partial(compute, job))
 
-    async def run_uncancellable(self, size_bytes: int, start: Callable[[], Awaitable[T]]) -> T:
+    async def run_uncancellable[T](self, size_bytes: int, start: Callable[[], Awaitable[T]]) -> T:
         """Wait for a permit, start a job that cannot be cancelled, such as work in a thread, and return its result.
 
         The job keeps the permit if the caller is cancelled. Otherwise a client could occupy every thread by abandoning

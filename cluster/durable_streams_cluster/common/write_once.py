@@ -1,11 +1,7 @@
 """A write-once holder for a dependency that is created after its consumers."""
 
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
-
-
-class WriteOnce(Generic[T]):
+class WriteOnce[T]:
     """A value that is set once and read without waiting.
 
     A node's listeners accept requests before it has joined a cluster. They receive the services that depend on the

@@ -10,6 +10,7 @@ current configuration, so a change also affects existing streams.
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from itertools import starmap
 from urllib.parse import quote, unquote
 
 from durable_streams_cluster.common.limits import CLIENT_DATA_PREFIXES, MAX_TTL_S, RESERVED_PREFIX, Limits
@@ -158,7 +159,7 @@ def format_policies(tables: Mapping[str, Mapping[str, object]]) -> str:
                 raise ValueError(
                     f"{prefix!r}: {rule}: {value!r} contains {separator[0]!r}; use one value without spaces"
                 )
-    return ", ".join(" ".join([prefix, *map(_format_rule, rules, rules.values())]) for prefix, rules in tables.items())
+    return ", ".join(" ".join([prefix, *starmap(_format_rule, rules.items())]) for prefix, rules in tables.items())
 
 
 def _format_rule(rule: str, value: object) -> str:

@@ -8,12 +8,10 @@ import difflib
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, fields
-from typing import Any, Generic, Literal, NoReturn, TypeVar
+from typing import Any, Literal, NoReturn
 
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_common.parsing import as_ip, split_address
-
-T = TypeVar("T")
 
 ENV_PREFIX = "DURABLE_STREAMS_"
 LISTENERS = ("http", "grpc", "peer", "ops")
@@ -21,7 +19,7 @@ LISTENERS = ("http", "grpc", "peer", "ops")
 
 
 @dataclass(frozen=True, slots=True)
-class ValueType(Generic[T]):
+class ValueType[T]:
     """The syntax of a setting's value."""
 
     metavar: str
@@ -63,12 +61,14 @@ class Group:
 
     title: str
 
-    def setting(self, key: str, value_type: ValueType[T], default: str, help_text: str, *, has_flag: bool = False) -> T:
+    def setting[T](
+        self, key: str, value_type: ValueType[T], default: str, help_text: str, *, has_flag: bool = False
+    ) -> T:
         """Declare a dataclass field that holds a setting. ``default`` is written as in a flag; empty means unset."""
         metadata = {"setting": Setting(key, value_type, default, self.title, help_text, has_flag)}
         return field(default=value_type.parse(default), repr=not value_type.is_secret, metadata=metadata)
 
-    def flag(self, key: str, value_type: ValueType[T], default: str, help_text: str) -> T:
+    def flag[T](self, key: str, value_type: ValueType[T], default: str, help_text: str) -> T:
         """Declare a setting that also has a command-line flag."""
         return self.setting(key, value_type, default, help_text, has_flag=True)
 

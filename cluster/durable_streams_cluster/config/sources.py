@@ -9,15 +9,13 @@ import json
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.prefix_policies import format_policies
 from durable_streams_cluster.config.schema import Setting, reject_unknown_key
 from durable_streams_cluster.config.value_types import split_list
 from durable_streams_common.text_files import describe_toml_error
-
-T = TypeVar("T")
 
 _EXPECTED_TYPES: Mapping[str, str] = {
     "text": "a string like {example}",
@@ -54,12 +52,12 @@ class Values:
         """Return the unparsed value of a setting."""
         return self._values[key].text
 
-    def override(self, values: Mapping[str, object], source: str) -> "Values":
+    def override(self, values: Mapping[str, object], source: str) -> Values:
         """Return a copy with new ``values``, by key. ``str`` converts them to text."""
         overrides = {key: SettingValue(str(value), source) for key, value in values.items()}
         return Values(self._settings, self._values | overrides)
 
-    def convert_paths(self, convert: Callable[[str], str]) -> "Values":
+    def convert_paths(self, convert: Callable[[str], str]) -> Values:
         """Return a copy in which ``convert`` has replaced each local path. Raises ConfigError for its ValueError."""
         values = dict(self._values)
         for key, value in self._values.items():
@@ -81,7 +79,7 @@ class Values:
         except ValueError as error:
             self.reject(key, str(error))
 
-    def build(self, struct: type[T], **other_fields: object) -> T:
+    def build[T](self, struct: type[T], **other_fields: object) -> T:
         """Parse the settings and sections that a dataclass declares, and return an instance. Raises ConfigError."""
         parsed = {}
         for attribute in fields(struct):  # type: ignore[arg-type]
@@ -220,7 +218,7 @@ def _format_value(value: object) -> str:
     """Format a value for an error message, truncating it if it is long."""
     try:
         text = str(value).lower() if isinstance(value, bool) else repr(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "<unprintable value>"
     text = text if len(text) <= 200 else f"{text[:200]}…"
     return f"the table {text}" if isinstance(value, dict) else text

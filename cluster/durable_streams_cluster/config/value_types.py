@@ -2,16 +2,13 @@
 
 import re
 from collections.abc import Callable
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from durable_streams_cluster.config.schema import ValueType, parse_address
 from durable_streams_common.parsing import DAY_S, parse_host, parse_seconds, parse_size
 
-T = TypeVar("T")
 
-
-def optional(metavar: str, parse: Callable[[str], T], *, is_path: bool = False) -> ValueType[T | None]:
+def optional[T](metavar: str, parse: Callable[[str], T], *, is_path: bool = False) -> ValueType[T | None]:
     """Return the type of a text setting that is None if it is unset."""
     return ValueType(metavar, lambda text: parse(text) if text else None, is_path=is_path)
 

@@ -7,7 +7,7 @@ An admitted write of a client waits in the backlog while the proposal window is 
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -56,12 +56,12 @@ from durable_streams_cluster.streams.outcomes import (
 from durable_streams_cluster.streams.recovery import is_allowed_while_recovering
 from durable_streams_cluster.streams.write_mode import check_writable
 
-PendingWrite: TypeAlias = tuple[WriteFuture, int]
+type PendingWrite = tuple[WriteFuture, int]
 """The driver's write token: the future of the outcome, and the admitted size in bytes."""
-PendingRead: TypeAlias = asyncio.Future[None]
+type PendingRead = asyncio.Future[None]
 """The driver's read token."""
-NodeReplica: TypeAlias = Replica[PendingWrite, PendingRead]
-NodeEffects: TypeAlias = Effects[PendingWrite]
+type NodeReplica = Replica[PendingWrite, PendingRead]
+type NodeEffects = Effects[PendingWrite]
 
 TIMED_OUT: Final = "timed out waiting for the leader or its disk; nothing was stored"
 SHUTTING_DOWN: Final = "this node is shutting down and got no response from a leader; nothing was stored"

@@ -62,7 +62,7 @@ class Driver:
         limits: Limits,
         metrics: Metrics,
         transport: Transport,
-        span_factory: "SpanFactory | None",
+        span_factory: SpanFactory | None,
         data_dir: str,
         on_fatal: Callable[[BaseException], None],
     ) -> None:

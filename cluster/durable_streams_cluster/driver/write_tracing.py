@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 class _TracedWrite:
     __slots__ = ("index", "span", "stages")
 
-    def __init__(self, span: "Span", stages: "dict[str, Span]") -> None:
+    def __init__(self, span: Span, stages: dict[str, Span]) -> None:
         self.span = span
         self.stages = stages
         """The open child spans, by name."""
@@ -45,7 +45,7 @@ class _TracedWrite:
 class WriteTracer:
     """Recorder of the spans of traced writes."""
 
-    def __init__(self, replica: NodeReplica, span_factory: "SpanFactory") -> None:
+    def __init__(self, replica: NodeReplica, span_factory: SpanFactory) -> None:
         self._replica = replica
         self._span_factory = span_factory
         self._proposed: list[_TracedWrite] = []

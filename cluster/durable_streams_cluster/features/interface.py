@@ -7,7 +7,6 @@ exports metrics registers its collector on ``context.metrics``.
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import Generic, TypeVar
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -26,11 +25,9 @@ from durable_streams_cluster.service.write_path import AppendValidator
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor, Task
 
-C = TypeVar("C", Config, GatewayConfig)
-
 
 @dataclass(frozen=True, kw_only=True)
-class Context(Generic[C]):
+class Context[C: (Config, GatewayConfig)]:
     """Dependencies that are available both on a node and on a standalone gateway.
 
     Attributes:

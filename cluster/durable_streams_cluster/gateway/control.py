@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from functools import partial
 
-from durable_streams_cluster.api.shards import Method, Request, Response
+from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.common.errors import (
     ClusterError,
     Forbidden,
@@ -42,7 +42,7 @@ class ControlClient:
     def __init__(self, nodes: Callable[[], Sequence[str]], dial: Dialer, limits: Limits, metrics: Metrics) -> None:
         self._client = ShardClient(ANY_SHARD, nodes, dial, limits, metrics, is_only_shard=True, cache_bytes=0)
 
-    async def call(
+    async def call[Request, Response](
         self,
         method: Method[Request, Response],
         request: Request,
@@ -73,7 +73,9 @@ class ControlClient:
                 return response
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def query(self, method: Method[Request, Response], request: Request, *, timeout_s: float) -> Response:
+    async def query[Request, Response](
+        self, method: Method[Request, Response], request: Request, *, timeout_s: float
+    ) -> Response:
         """Call a method that changes nothing. It is repeated, and never raises ``OutcomeUnknown``."""
         try:
             return await self.call(method, request, timeout_s=timeout_s, may_repeat=True)

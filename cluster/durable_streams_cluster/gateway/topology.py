@@ -47,9 +47,7 @@ class TopologyWatcher:
         watch: Calls ``WatchTopology`` on an address. It yields only reports with the origin of the first report.
     """
 
-    def __init__(
-        self, targets: Sequence[str], watch: Callable[[str], AsyncGenerator[pb.TopologyResponse, None]]
-    ) -> None:
+    def __init__(self, targets: Sequence[str], watch: Callable[[str], AsyncGenerator[pb.TopologyResponse]]) -> None:
         self.targets = tuple(targets)
         self._watch = watch
         self.deployment = ""

@@ -8,7 +8,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from grpc.aio import ServicerContext
 
@@ -21,8 +21,6 @@ from durable_streams_cluster.common.clock import Clock
 
 AUTHORIZATION = "authorization"
 _CERTIFICATE_NAME_PROPERTIES = ("x509_common_name", "x509_subject_alternative_name")
-
-T = TypeVar("T")
 
 
 def allow_any_principal(_principal: Principal) -> None:
@@ -99,7 +97,7 @@ class Caller:
         authorize(principal)
         return principal
 
-    async def cancel_on_revocation(self, authorize: Authorize, operation: Awaitable[T]) -> T:
+    async def cancel_on_revocation[T](self, authorize: Authorize, operation: Awaitable[T]) -> T:
         """Await an admitted operation. If it loses its authorization, cancel it and raise like :meth:`admit`."""
         if self._authenticator is None:
             return await operation

@@ -56,7 +56,7 @@ class ControlHandlers(CallTable):
             if self._on_idle is not None and not self._open_bytes.used:
                 self._on_idle()
 
-    def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
+    def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes]:
         """Admit and execute a streaming call, and yield its responses."""
         self._admit(request)
         return super().handle_stream(method, request)

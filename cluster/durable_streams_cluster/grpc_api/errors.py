@@ -47,7 +47,7 @@ from durable_streams_proto.v1.streams_pb2 import Error
 
 NOT_JOINED = "this node has not joined a cluster yet; nothing was stored"
 
-GRPC_STATUS_NAMES: Final[Mapping["Error.Code.ValueType", str]] = {
+GRPC_STATUS_NAMES: Final[Mapping[Error.Code.ValueType, str]] = {
     Error.BAD_REQUEST: "INVALID_ARGUMENT",
     Error.INVALID_JSON: "INVALID_ARGUMENT",
     Error.PATH_TOO_LONG: "INVALID_ARGUMENT",
@@ -81,7 +81,7 @@ GRPC_STATUS_NAMES: Final[Mapping["Error.Code.ValueType", str]] = {
 }
 """The gRPC status name for each error code. A client that sees only the status may retry only UNAVAILABLE."""
 
-_BAD_REQUEST_CODES: Final[Mapping[str, "Error.Code.ValueType"]] = {
+_BAD_REQUEST_CODES: Final[Mapping[str, Error.Code.ValueType]] = {
     "invalid_json": Error.INVALID_JSON,
     "path_too_long": Error.PATH_TOO_LONG,
     "too_large": Error.TOO_LARGE,

@@ -53,7 +53,7 @@ def decode_request(message_type: type[Message], data: bytes) -> Message:
         if len(data) > MAX_UNSCANNED_BYTES:
             _count_fields(descriptor, data, 0, len(data), MAX_WIRE_FIELDS)
         message = message_type.FromString(data)
-    except (DecodeError, LookupError, RecursionError):
+    except DecodeError, LookupError, RecursionError:
         raise BadRequest("request", f"is not a valid {descriptor.name} message") from None
     if isinstance(message, WriteRequestBatch | FollowRequestBatch):
         _check_count("requests", len(message.requests))

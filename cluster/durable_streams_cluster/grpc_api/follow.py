@@ -124,8 +124,8 @@ class _Read:
         read_id: int,
         start: pb.FollowStart,
         streams: StreamService,
-        queue: "_ReadQueue",
-        on_stale: Callable[["_Read"], None],
+        queue: _ReadQueue,
+        on_stale: Callable[[_Read], None],
     ) -> None:
         self.id = read_id
         position = decode_read_start(start)

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, NoReturn, Protocol, cast
 
 from msgspec.structs import asdict
 
@@ -56,7 +56,6 @@ if TYPE_CHECKING:
 MAX_INLINE_DECODE_BYTES = 256 * KIB
 """The largest body that is decoded on the event loop. Larger bodies are decoded in a thread."""
 
-T = TypeVar("T")
 StreamRequest = WriteOperation | pb.HeadRequest | pb.ReadRequest | pb.FollowStart | pb.ListRequest
 
 
@@ -109,7 +108,7 @@ class StreamsHandlers:
         budget: ResponseBudget,
         limits: Limits,
         metrics: Metrics,
-        span_factory: "SpanFactory | None",
+        span_factory: SpanFactory | None,
     ) -> None:
         self._backend = backend
         self._deployment = ""
@@ -410,7 +409,7 @@ class StreamsHandlers:
             future.add_done_callback(partial(count_append, self._metrics, len(command.body)))
         return future
 
-    async def _run_decoder(self, size: int, decode: Callable[[], T]) -> T:
+    async def _run_decoder[T](self, size: int, decode: Callable[[], T]) -> T:
         """Call ``decode``, in a thread if the body is large, so that it does not block the event loop."""
         if size <= MAX_INLINE_DECODE_BYTES:
             return decode()

@@ -130,7 +130,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         error = Error(message="unknown method; the server may be an older version")
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, error.message, ((ERROR_TRAILER, error.SerializeToString()),))
 
-    async def _serve(self, method: "_Method", context: Context) -> Any:
+    async def _serve(self, method: _Method, context: Context) -> Any:
         connection = None
         if self._relay is not None and (connection := self._relay.by_peer.get(context.peer())) is None:
             # The client is gone, or a local process has connected to the internal port.
@@ -151,18 +151,18 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
                 connection.count_rejected_call()
             await self._runner.reject(method.label, context, error)
 
-    async def _authenticate(self, method: "_Method", context: Context) -> bool:
+    async def _authenticate(self, method: _Method, context: Context) -> bool:
         """Set the current principal, and return whether it has credentials. Only a public method may lack one."""
         try:
             principal = await self._runner.read_caller(context).authenticate()
-        except (BadRequest, ClusterError):
+        except BadRequest, ClusterError:
             if method.is_public:
                 return False
             raise
         current_principal.set(principal.owner())
         return not principal.is_anonymous
 
-    async def _call_unauthenticated(self, method: "_Method", context: Context, call_input: "_CallInput") -> Any:
+    async def _call_unauthenticated(self, method: _Method, context: Context, call_input: _CallInput) -> Any:
         connection = call_input.connection
         # A connection's first call is always admitted, so that a flood cannot fail a load balancer's health check.
         if connection.unauthenticated_calls and self._unauthenticated_calls >= self._limits.unauthenticated_calls:
@@ -199,7 +199,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         finally:
             self._unauthenticated_unsent_bytes -= size
 
-    async def _call(self, method: "_Method", context: "_CallContext", *, has_credentials: bool = True) -> Any:
+    async def _call(self, method: _Method, context: _CallContext, *, has_credentials: bool = True) -> Any:
         handler = method.handler
         if inspect.isasyncgenfunction(handler.stream_stream):
             async for response in handler.stream_stream(context.requests(), context):
@@ -219,7 +219,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
             await self._sender.send(response_bytes, context.write_only_response(response, response_bytes))
         return None
 
-    async def _read_request(self, context: "_CallContext", *, has_credentials: bool) -> Any:
+    async def _read_request(self, context: _CallContext, *, has_credentials: bool) -> Any:
         read_task = asyncio.ensure_future(context.read())
         try:
             await asyncio.wait({read_task}, timeout=SLOW_REQUEST_THRESHOLD_S)

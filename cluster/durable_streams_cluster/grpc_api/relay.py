@@ -48,7 +48,7 @@ STOP_TIMEOUT_S = 0.5
 MAX_CONNECT_ATTEMPTS = 100
 """Maximum number of attempts per client to connect to gRPC from a unique source port."""
 
-current_connection: ContextVar["RelayedConnection | None"] = ContextVar("current_connection", default=None)
+current_connection: ContextVar[RelayedConnection | None] = ContextVar("current_connection", default=None)
 """The connection of the call that is being served. It is None if there is no relay."""
 
 
@@ -140,13 +140,13 @@ class GrpcRelay:
         for connection in list(self.connections):
             connection.abort()
 
-    def add(self, connection: "RelayedConnection") -> None:
+    def add(self, connection: RelayedConnection) -> None:
         """Count a new connection against the limit, and assign it to the gRPC server with the fewest connections."""
         self.connections.add(connection)
         connection.server_port = min(self.connections_by_server, key=self.connections_by_server.__getitem__)
         self.connections_by_server[connection.server_port] += 1
 
-    def remove(self, connection: "RelayedConnection") -> None:
+    def remove(self, connection: RelayedConnection) -> None:
         """Stop counting a connection against the limit."""
         if connection.principal is not None:
             self.shares.release(connection.principal)
@@ -165,7 +165,7 @@ class GrpcRelay:
         """Whether the unfinished bytes exceed their budget so far that the relay pauses the largest senders."""
         return self.unfinished_bytes > self.limits.unfinished_bytes * 3 // 2
 
-    def add_unfinished_bytes(self, sender: "RelayedConnection", change: int) -> None:
+    def add_unfinished_bytes(self, sender: RelayedConnection, change: int) -> None:
         """Adjust the count for an authenticated connection, and enforce the budget."""
         by_principal = self._unfinished_bytes_by_principal
         self.unfinished_bytes += change
@@ -220,7 +220,7 @@ class GrpcRelay:
         self._shed = []
         self._paused = set()
 
-    def _select_largest_holders(self, keep_bytes: int) -> list["RelayedConnection"]:
+    def _select_largest_holders(self, keep_bytes: int) -> list[RelayedConnection]:
         """Return the connections without which ``keep_bytes`` remain, starting with the largest principal's."""
 
         def rank(connection: RelayedConnection) -> tuple[int, int]:

@@ -1,7 +1,7 @@
 """Admission, error mapping and metrics of every RPC except health checks and reflection."""
 
 from collections.abc import Awaitable, Callable
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import grpc
 from grpc.aio import ServicerContext
@@ -24,7 +24,6 @@ ERROR_TRAILER = "ds-error-bin"
 MAX_ERROR_MESSAGE_BYTES = 1536
 """Longer messages are truncated. Clients discard oversized trailers and then report RESOURCE_EXHAUSTED instead."""
 
-T = TypeVar("T")
 Context = ServicerContext[Any, Any]
 
 
@@ -46,7 +45,7 @@ class RpcRunner:
             return Caller(None, self._clock, Credentials())
         return Caller(self._authenticator, self._clock, read_credentials(context), context.peer())
 
-    async def run(
+    async def run[T](
         self,
         method: str,
         context: Context,

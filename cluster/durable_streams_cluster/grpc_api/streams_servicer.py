@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 import grpc
 
@@ -35,8 +35,6 @@ LARGE_RESPONSE_METHODS = frozenset(
     f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/{name}" for name in ("Read", "List", "MeasurePrefix")
 )
 """Methods whose responses may exceed one packet."""
-
-T = TypeVar("T")
 
 
 def add_streams_service(server: grpc.aio.Server, handlers: StreamsHandlers, runner: RpcRunner) -> None:
@@ -158,7 +156,7 @@ class _StreamsServicer(StreamsServicer):
         authorize = partial(self._handlers.authorize_prefix, request)
         return self._runner.run(method, context, authorize, partial(self._handlers.execute_prefix, request))
 
-    def _run(
+    def _run[T](
         self,
         method: str,
         request: StreamRequest,

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from durable_streams_cluster.api import validation
@@ -82,7 +82,6 @@ _DELEGATED_ROUTES = ("stream.read", "stream.head", "stream.multiplex")
 CLIENT_KEY = "durable-streams.client"
 """The key of the request's ``api.future.Client`` in the ASGI scope, if the server provides one."""
 
-T = TypeVar("T")
 
 WELCOME = f"""durable-streams-cluster {__version__}: the Durable Streams protocol, replicated and durable.
 
@@ -301,7 +300,7 @@ class HttpApp:
                 return api, name, target
         raise BadRequest("url", "must be that of a stream or a Yjs document, relative to /v1/stream/")
 
-    async def _dispatch(
+    async def _dispatch[T](
         self, api: HttpApi[T], name: str, target: T, request: Request, *, charge: int = 1
     ) -> Response | None:
         """Authenticate, charge and authorize a request, and then call its handler.
@@ -534,7 +533,7 @@ class HttpApp:
     async def _delete(self, request: Request, path: str, _principal: Principal) -> Response:
         return responses.from_outcome(await self._submit(request, Delete(path)))
 
-    async def _decode(
+    async def _decode[T](
         self, decode: Callable[..., T], request: Request, reservation: BodyReservation, body: bytes, *args: object
     ) -> T:
         """Decode a small body inline and a large one in a thread, so that it does not block other requests."""

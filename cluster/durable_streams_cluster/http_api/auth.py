@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import parse_qs
 
 from durable_streams_cluster.api.validation import BadRequest
@@ -21,8 +21,6 @@ ON_AUTHENTICATED_KEY = "durable-streams.on_authenticated"
 MAX_USER_BYTES = 64
 _TOKEN_PARAMETER = ACCESS_TOKEN_PARAMETER.encode()
 _SAFE_METHODS = ("GET", "HEAD")
-
-T = TypeVar("T")
 
 
 class HttpAuthenticator:
@@ -68,7 +66,9 @@ class HttpAuthenticator:
         """Return the current principal of a stored credential. Raises Unauthenticated or Unavailable."""
         return UNRESTRICTED_PRINCIPAL if self._authenticator is None else await self._authenticator.resolve(credential)
 
-    def cancel_on_revocation(self, principal: Principal, authorize: Authorize, operation: Awaitable[T]) -> Awaitable[T]:
+    def cancel_on_revocation[T](
+        self, principal: Principal, authorize: Authorize, operation: Awaitable[T]
+    ) -> Awaitable[T]:
         """Cancel an operation with AccessRevoked if it loses its authorization; see ``RevocationMonitor``."""
         if self._authenticator is None:
             return operation

@@ -4,17 +4,13 @@ import re
 import struct
 import sys
 import zlib
+from compression import zstd
 from functools import lru_cache
 from typing import Literal, NamedTuple
 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.http_api.headers import NOT_ACCEPTABLE
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 Coding = Literal["gzip", "zstd"]
 CODINGS: tuple[Coding, ...] = ("gzip", "zstd")
@@ -73,7 +69,7 @@ class GzipStream(NamedTuple):
     checksum: int = 0
     size: int = 0
 
-    def extend(self, prefix: bytes, part: bytes) -> tuple["GzipStream", bytes]:
+    def extend(self, prefix: bytes, part: bytes) -> tuple[GzipStream, bytes]:
         """Return the state after a short prefix and a part, and the bytes to send before the compressed part."""
         checksum = zlib.crc32(part, zlib.crc32(prefix, self.checksum))
         state = GzipStream(b"", checksum, self.size + len(prefix) + len(part))

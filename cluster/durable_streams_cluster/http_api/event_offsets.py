@@ -97,7 +97,7 @@ def inject_offset(message: bytes, offset: bytes) -> bytes:
                 else _add_offset(raw_headers, offset)
             )
             return _replace_headers(message, raw_headers, new_headers)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         pass  # The message or its headers are not an object, or this decoder does not support the message.
     return message
 

@@ -6,7 +6,7 @@ request, charges it to the principal's rate limit and authorizes it, and only th
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 from urllib.parse import parse_qsl
 
 from durable_streams_cluster.auth.principal import Principal
@@ -21,8 +21,6 @@ from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response, problem
 from durable_streams_cluster.http_api.write_retries import WriteRetrier
 from durable_streams_cluster.resources.backpressure import ResponseBudget
-
-T = TypeVar("T")
 
 
 class Request(NamedTuple):
@@ -63,7 +61,7 @@ class RequestRejected(Exception):
 
 
 @dataclass(frozen=True)
-class Route(Generic[T]):
+class Route[T]:
     """One operation of an API. ``T`` is its target: what the URL refers to, such as a stream path.
 
     Each callback may raise ``BadRequest``, ``ClusterError`` or ``RequestRejected``, which become error responses.
@@ -94,13 +92,13 @@ class Route(Generic[T]):
     is_multiplexable: bool = False
     is_stream_route: bool = False
     has_own_credentials: bool = False
-    fallback: "Route[T] | None" = None
+    fallback: Route[T] | None = None
 
-    def select(self, request: Request, target: T, principal: Principal) -> "Route[T]":
+    def select(self, request: Request, target: T, principal: Principal) -> Route[T]:
         """Authorize a request, and return the route that serves it: this one or its fallback."""
         try:
             self.authorize(request, target, principal)
-        except (Forbidden, Unauthenticated):
+        except Forbidden, Unauthenticated:
             if self.fallback is None:
                 raise
             return self.fallback.select(request, target, principal)
@@ -108,7 +106,7 @@ class Route(Generic[T]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class HttpApi(Generic[T]):
+class HttpApi[T]:
     """The routes under one path prefix. The application handles their CORS preflights.
 
     Attributes:

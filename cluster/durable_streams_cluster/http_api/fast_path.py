@@ -11,7 +11,7 @@ the most common response to an append and to a read is serialized directly, with
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from durable_streams_cluster.api.future import Client, WriteResult, unwrap_result
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
@@ -46,8 +46,6 @@ INLINE_DECODE_BYTES = 256 * 1024
 
 _CHECKED_HEADERS = h.BODY_CODING_HEADERS | CONDITION_HEADERS
 """Most appends have none of these headers and no query, so they can skip two checks."""
-
-T = TypeVar("T")
 
 
 class FastRequest(Client, Protocol):
@@ -181,7 +179,7 @@ class FastPath:
             command = requests.decode_append(path, headers, bytes(body), self._limits)
             if self._auth.is_enabled:
                 self._auth.charge(principal, requests=1, append_bytes=len(body))
-        except (BadRequest, ClusterError):
+        except BadRequest, ClusterError:
             return False  # The ASGI path reports the error.
         on_result = partial(self._respond_to_append, request, command, len(body))
         try:
@@ -244,7 +242,7 @@ class FastPath:
                 return False
             NO_CONDITIONS.check("GET", request.query, request.headers)
             read = requests.decode_read(request.query, request.headers, principal)
-        except (BadRequest, ClusterError):
+        except BadRequest, ClusterError:
             return False  # The ASGI path reports the error.
         if read.live is not ReadMode.CATCH_UP or read.view is not None:
             return False
@@ -297,7 +295,7 @@ class FastPath:
         except AccessRevoked:
             raise ResponseAborted from None
 
-    def _cancel_on_revocation(self, principal: Principal, path: str, reading: Awaitable[T]) -> Awaitable[T]:
+    def _cancel_on_revocation[T](self, principal: Principal, path: str, reading: Awaitable[T]) -> Awaitable[T]:
         return self._auth.cancel_on_revocation(principal, lambda new: new.check("read", path), reading)
 
     def _record_read_latency(self, started_ns: int) -> None:

@@ -177,7 +177,7 @@ def parse_time(text: str, field: str) -> int:
     try:
         moment = datetime.fromisoformat(f"{day}T{time_of_day}{'+00:00' if zone in 'Zz' else zone}")
         seconds = int(moment.timestamp())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise BadRequest(field, "is not a valid date and time") from None
     milliseconds = int(((fraction or ".0")[1:] + "00")[:3])
     return seconds * 1000 + milliseconds

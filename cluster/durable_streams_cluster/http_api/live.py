@@ -293,7 +293,7 @@ class LiveReads:
         """Return the monotonic deadline of a read that starts now, capped at the principal's expiry."""
         return self._clock.monotonic_ms() + int(min(1000 * duration_s, principal.remaining_ms(self._clock.wall_ms())))
 
-    def _open_reader(self, path: str, request: ReadRequest, http_request: Request, mode: str) -> "_Reader":
+    def _open_reader(self, path: str, request: ReadRequest, http_request: Request, mode: str) -> _Reader:
         mark_live_read(http_request.scope)
         wrap = http_request.scope.get(WRAP_SOURCE_KEY)
         streams = self._streams if wrap is None else wrap(self._streams)
@@ -322,7 +322,7 @@ class _Reader(LiveCursor):
         path: str,
         request: ReadRequest,
         http_request: Request,
-        open_reads: "dict[int, _Reader]",
+        open_reads: dict[int, _Reader],
         metrics: Metrics,
         mode: str,
     ) -> None:

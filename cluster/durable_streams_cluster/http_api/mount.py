@@ -182,7 +182,7 @@ class MountedApp:
             or is_direct_loopback_request(host, scope.get("server"))
         )
 
-    async def _run(self, app: App, scope: Scope, receive: Receive, exchange: "_Exchange") -> None:
+    async def _run(self, app: App, scope: Scope, receive: Receive, exchange: _Exchange) -> None:
         # After either error the response is incomplete, so the host's server closes the connection.
         with contextlib.suppress(_WriteTimeoutError, ResponseAborted):
             await app(scope, receive, exchange.send)

@@ -68,7 +68,7 @@ def payload(page: Page) -> bytes:
     return page.content[1:] if page.after_cr else page.content
 
 
-def encode_slices(data: bytes, *, is_binary: bool) -> Generator[bytes, None, None]:
+def encode_slices(data: bytes, *, is_binary: bool) -> Generator[bytes]:
     """Yield the ``data`` event of a payload, up to its ID.
 
     CR, LF and CRLF all end a line in an event stream (WHATWG HTML 9.2.5), so each line gets its own ``data`` field.

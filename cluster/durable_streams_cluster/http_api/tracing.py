@@ -21,7 +21,7 @@ class TracedApp:
     Query strings are not recorded, because they may contain secrets.
     """
 
-    def __init__(self, app: "HttpApp", span_factory: "SpanFactory") -> None:
+    def __init__(self, app: HttpApp, span_factory: SpanFactory) -> None:
         self._app = app
         self._span_factory = span_factory
 
@@ -51,7 +51,7 @@ class TracedApp:
             finally:
                 span.end()
 
-    def _start_span(self, method: str, scheme: str, raw: bytes, headers: Iterable[tuple[bytes, bytes]]) -> "Span":
+    def _start_span(self, method: str, scheme: str, raw: bytes, headers: Iterable[tuple[bytes, bytes]]) -> Span:
         is_stream = raw.startswith(paths.PREFIX)
         attributes = {"http.request.method": method, "url.scheme": scheme, "url.path": raw.decode("latin-1")}
         if is_stream:
@@ -62,7 +62,7 @@ class TracedApp:
 class _TracedRequest:
     """A fast-path request that ends its span when it is responded to."""
 
-    def __init__(self, request: FastRequest, span: "Span") -> None:
+    def __init__(self, request: FastRequest, span: Span) -> None:
         self._request = request
         self._span = span
         self.connection_scope = request.connection_scope
@@ -103,7 +103,7 @@ class _TracedRequest:
         self._span.end()
 
 
-def _traced(send: Send, span: "Span") -> Send:
+def _traced(send: Send, span: Span) -> Send:
     """Return a ``send`` that records the response's status in the span."""
 
     async def traced_send(message: Message) -> None:
@@ -114,7 +114,7 @@ def _traced(send: Send, span: "Span") -> Send:
     return traced_send
 
 
-def _record_status(span: "Span", status: int) -> None:
+def _record_status(span: Span, status: int) -> None:
     span.set_attribute("http.response.status_code", status)
     if status >= 500:
         span.set_attribute("error.type", str(status))

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from durable_streams_cluster.common.errors import Overloaded, Overtaken
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
@@ -21,8 +20,6 @@ MAX_BUFFERED_BODY_BYTES = 320 * KIB
 """The most that a connection buffers of a body before it stops reading."""
 
 _RATE_LIMITS = (Limit.REQUEST_RATE, Limit.APPEND_RATE)
-
-T = TypeVar("T")
 
 
 def should_retry(error: Exception, headers: Headers) -> bool:
@@ -50,7 +47,7 @@ class WriteRetrier:
             min_allowance=REQUEST_BYTES + MAX_BUFFERED_BODY_BYTES,
         )
 
-    async def retry(self, step: Callable[[], Awaitable[T]], headers: Headers, *, body_bytes: int = 0) -> T:
+    async def retry[T](self, step: Callable[[], Awaitable[T]], headers: Headers, *, body_bytes: int = 0) -> T:
         """Run a step until no limit rejects it, for up to ``Limits.proposal_timeout_s``, and return its result.
 
         Args:

@@ -159,7 +159,7 @@ class SharedState(ResponseState):
         is_checked = self._always_checks_host or is_plain_http_browser(headers)
         return is_checked and not self.allows_host(headers.get(b"host", b""))
 
-    def set_unsent_bytes(self, connection: "Connection", unsent: int) -> None:
+    def set_unsent_bytes(self, connection: Connection, unsent: int) -> None:
         """Record the unsent bytes of a connection, here and in the response budget."""
         change = unsent - self.unsent_by_connection.pop(connection, 0)
         self.unsent_bytes += change

@@ -103,7 +103,7 @@ class HttpServer:
         return len(self.state.connections)
 
     @property
-    def rejected(self) -> "Counter[str]":
+    def rejected(self) -> Counter[str]:
         """Connections closed by a limit, by reason; see :func:`connection_collector`."""
         return self.state.rejected
 

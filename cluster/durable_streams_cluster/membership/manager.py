@@ -393,7 +393,7 @@ class MembershipManager:
         )
 
     def _reply(
-        self, result: "MemberChangeResponse.Result.ValueType", text: str, membership: Membership | None = None
+        self, result: MemberChangeResponse.Result.ValueType, text: str, membership: Membership | None = None
     ) -> MemberChangeResponse:
         members = members_to_wire((membership or self._membership).members)
         return MemberChangeResponse(result=result, message=text, cluster=self._stored_identity.cluster, members=members)

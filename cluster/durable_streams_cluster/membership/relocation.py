@@ -69,7 +69,7 @@ def is_relocated(stored_identity: StoredIdentity, address: str, moved_from: Coll
     return stored_identity.address not in ("", address, *moved_from)
 
 
-async def check_original_stopped(rpc: "PeerRpc", local_info: BootstrapInfo, previous_address: str) -> None:
+async def check_original_stopped(rpc: PeerRpc, local_info: BootstrapInfo, previous_address: str) -> None:
     """Raise ConfigError if the same member still answers at ``previous_address``."""
     try:
         info = await rpc.exchange_bootstrap_info(previous_address, local_info)

@@ -9,7 +9,6 @@ import ipaddress
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -20,8 +19,6 @@ LOCAL_NAMES = ("localhost", "localhost.localdomain")
 """Names that the certificates of unrelated services often have in common."""
 MAX_LISTED_CHARS = 500
 """Maximum length of a certificate's list of names in an error."""
-
-ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
 
 
 class Certificate:
@@ -37,13 +34,13 @@ class Certificate:
         self.expires_at = certificate.not_valid_after_utc
 
     @classmethod
-    def from_pem(cls, pem: bytes) -> "Certificate":
+    def from_pem(cls, pem: bytes) -> Certificate:
         """Parse the first certificate of a PEM file. Raises ValueError."""
         with _translate_parse_errors():
             return cls(x509.load_pem_x509_certificate(pem))
 
     @classmethod
-    def from_der(cls, der: bytes) -> "Certificate":
+    def from_der(cls, der: bytes) -> Certificate:
         """Parse the certificate from a TLS handshake. Raises ValueError."""
         with _translate_parse_errors():
             return cls(x509.load_der_x509_certificate(der))
@@ -58,7 +55,7 @@ class Certificate:
         names += self._list_alt_names(x509.UniformResourceIdentifier)
         return frozenset(filter(_identifies_service, names))
 
-    def check_shares_name(self, peer: "Certificate") -> None:
+    def check_shares_name(self, peer: Certificate) -> None:
         """Require a name in common with a peer's certificate. Whole names are compared, so ``*`` matches only ``*``."""
         if self.names & peer.names or self._has_dns_name_in(peer.names) or peer._has_dns_name_in(self.names):
             return
@@ -121,11 +118,11 @@ class Certificate:
         dns_names = {name.lower() for name in self._list_alt_names(x509.DNSName)}
         return any(name.isascii() and name.lower() in dns_names for name in names)
 
-    def _list_alt_names(self, kind: type[x509.DNSName] | type[x509.UniformResourceIdentifier]) -> list[str]:
+    def _list_alt_names(self, kind: type[x509.DNSName | x509.UniformResourceIdentifier]) -> list[str]:
         alt_names = self._find_extension(x509.SubjectAlternativeName)
         return [] if alt_names is None else alt_names.get_values_for_type(kind)
 
-    def _find_extension(self, kind: type[ExtensionT]) -> ExtensionT | None:
+    def _find_extension[ExtensionT: x509.ExtensionType](self, kind: type[ExtensionT]) -> ExtensionT | None:
         with _translate_parse_errors():
             extensions = self._certificate.extensions
         try:

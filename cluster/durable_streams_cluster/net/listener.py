@@ -89,7 +89,7 @@ def _is_abandoned(connection: socket.socket) -> bool:
         state, silent_ms = _TCP_STATE.unpack(
             connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_STATE.size)
         )
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
     return bool(state != _TCP_ESTABLISHED and silent_ms >= ABANDONED_AFTER_MS)
 

@@ -86,7 +86,7 @@ def is_issued_by(certificate: bytes, ca_certificate: bytes) -> bool:
     issuer = x509.load_pem_x509_certificate(ca_certificate)
     try:
         subject.verify_directly_issued_by(issuer)
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True
 

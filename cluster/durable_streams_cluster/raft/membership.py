@@ -55,7 +55,7 @@ class Membership(EncodedStruct, frozen=True, array_like=True):
     """The instance IDs of removed members, oldest first."""
 
     @classmethod
-    def of(cls, *voters: str) -> "Membership":
+    def of(cls, *voters: str) -> Membership:
         """Return a membership of these voters, without addresses or instance IDs."""
         return cls(tuple(Member(NodeId(name)) for name in sorted(voters)))
 
@@ -81,7 +81,7 @@ class Membership(EncodedStruct, frozen=True, array_like=True):
                 return member
         return None
 
-    def _with_member(self, member: Member) -> "Membership":
+    def _with_member(self, member: Member) -> Membership:
         others = [other for other in self.members if other.node != member.node]
         return Membership(tuple(sorted([*others, member], key=lambda other: other.node)), self.removed)
 

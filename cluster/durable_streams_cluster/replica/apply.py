@@ -1,7 +1,6 @@
 """Deterministic application of committed entries to the stream state machine."""
 
 from collections.abc import Iterator, Sequence
-from typing import Generic
 
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.formats import find_addition
@@ -9,7 +8,7 @@ from durable_streams_cluster.raft import Entry, EntryKind
 from durable_streams_cluster.raft.membership import decode
 from durable_streams_cluster.replica.effects import CountReady, Effects
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied, FeatureLevels
-from durable_streams_cluster.replica.proposals import ProposalQueue, W
+from durable_streams_cluster.replica.proposals import ProposalQueue
 from durable_streams_cluster.replica.sessions import Sessions
 from durable_streams_cluster.replica.state_hash import StateHasher
 from durable_streams_cluster.storage.codecs import Proposal, Session, decode_proposals
@@ -37,7 +36,7 @@ The limit on keys does not bound them, because a rejected command writes no key.
 """
 
 
-class Applier(Generic[W]):
+class Applier[W]:
     """Applier of committed entries, which stages state changes and collects outcomes and notifications."""
 
     def __init__(self, store: StreamStore, proposals: ProposalQueue[W], levels: FeatureLevels) -> None:

@@ -9,7 +9,6 @@ See docs/design/membership.md#membership-changes.
 
 from collections import deque
 from collections.abc import Callable
-from typing import TypeAlias
 
 import msgspec
 
@@ -72,7 +71,7 @@ class MembershipApplied(msgspec.Struct, frozen=True):
     membership: Membership
 
 
-ResultCallback: TypeAlias = Callable[[ConfChangeResult], None]
+type ResultCallback = Callable[[ConfChangeResult], None]
 """The token of a configuration change. The replica only returns it; the caller invokes it."""
 
 

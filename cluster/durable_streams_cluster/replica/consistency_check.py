@@ -3,11 +3,10 @@
 from durable_streams_cluster.raft import RaftCore
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.messages import Envelope, StateHash
-from durable_streams_cluster.replica.proposals import W
 from durable_streams_cluster.replica.state_hash import StateHasher
 
 
-def check_consistency(core: RaftCore, hashes: StateHasher, effects: Effects[W]) -> None:
+def check_consistency[W](core: RaftCore, hashes: StateHasher, effects: Effects[W]) -> None:
     """Compare and broadcast new hashes. Raises ``CorruptData`` if a majority disagrees with this node."""
     members = core.membership
     for window_hash in hashes.compare(members.voters, is_leader=core.is_leader):

@@ -1,7 +1,6 @@
 """The output of a replica step, as plain data for the caller to execute."""
 
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeAlias
 
 import msgspec
 
@@ -11,8 +10,6 @@ from durable_streams_cluster.replica.conf_change import ConfChangeCompletion, Me
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.messages import Envelope, RejectReason
 from durable_streams_cluster.replica.notifier import AppendedRecords
-from durable_streams_cluster.replica.proposals import W
-from durable_streams_cluster.replica.read_barrier import R
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.replica.state_hash import HashMismatch
 from durable_streams_cluster.storage.codecs import Proposal
@@ -29,12 +26,10 @@ class RemoteRead(msgspec.Struct, frozen=True):
     check_paths: tuple[str, ...]
 
 
-ReplicaEvent: TypeAlias = (
-    Event | FeatureLevelApplied | MembershipApplied | SnapshotSent | SnapshotInstalled | HashMismatch
-)
+type ReplicaEvent = Event | FeatureLevelApplied | MembershipApplied | SnapshotSent | SnapshotInstalled | HashMismatch
 
 
-class Abandoned(msgspec.Struct, Generic[W, R], kw_only=True):
+class Abandoned[W, R](msgspec.Struct, kw_only=True):
     """Tokens of requests that the replica no longer tracks.
 
     Attributes:
@@ -55,7 +50,7 @@ It also starts to load the data of all such commands, and a step follows when a 
 """
 
 
-class Effects(msgspec.Struct, Generic[W]):
+class Effects[W](msgspec.Struct):
     """The work that one step requires. The package docstring gives the order in which to execute it."""
 
     batch: WriteBatch

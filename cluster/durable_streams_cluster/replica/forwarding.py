@@ -11,7 +11,6 @@ predecessor. Without that rule, writes would be reordered in two cases:
 """
 
 from collections.abc import Callable, Iterator
-from typing import Generic
 
 import msgspec
 
@@ -25,8 +24,8 @@ from durable_streams_cluster.replica.messages import (
     RejectReason,
     UnknownProposal,
 )
-from durable_streams_cluster.replica.proposals import ProposalQueue, W
-from durable_streams_cluster.replica.read_barrier import R, ReadBarrierQueue
+from durable_streams_cluster.replica.proposals import ProposalQueue
+from durable_streams_cluster.replica.read_barrier import ReadBarrierQueue
 from durable_streams_cluster.storage.codecs import Proposal
 from durable_streams_cluster.streams.commands import Command, consumes_disk_space, may_use_headroom
 
@@ -55,7 +54,7 @@ class _OldestRequest:
         return self.ticks
 
 
-class ProposalForwarder(Generic[W, R]):
+class ProposalForwarder[W, R]:
     """Sender of this node's open writes and reads to the current leader."""
 
     def __init__(self, proposals: ProposalQueue[W], barriers: ReadBarrierQueue[R]) -> None:

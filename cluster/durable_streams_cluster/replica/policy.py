@@ -1,13 +1,13 @@
 """Decisions that the replica delegates to its caller, who supplies them with every step."""
 
 from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.streams.commands import Command
 
-Prepare: TypeAlias = Callable[[Command, int], tuple[Command, ...]]
+type Prepare = Callable[[Command, int], tuple[Command, ...]]
 """Takes a command and the cluster time (ms). Returns the commands to log: any expiry that is due, then the command."""
 
 

@@ -2,7 +2,6 @@
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -19,12 +18,8 @@ Only an eighth of the appends were stored.
 """
 
 
-W = TypeVar("W")
-"""The caller's token for a write, returned with the write's result."""
-
-
-class PendingProposal(msgspec.Struct, Generic[W]):
-    """A local write whose outcome is not known yet."""
+class PendingProposal[W](msgspec.Struct):
+    """A local write whose outcome is not known yet. The caller's ``token`` is returned with the result."""
 
     proposal: Proposal
     token: W
@@ -35,7 +30,7 @@ class PendingProposal(msgspec.Struct, Generic[W]):
     """The attempts in which a leader was sent this write and did not reject it. If any, the write may be in a log."""
 
 
-class ProposalQueue(Generic[W]):
+class ProposalQueue[W]:
     """The unresolved local writes, ordered by sequence number."""
 
     def __init__(self, run_id: int) -> None:

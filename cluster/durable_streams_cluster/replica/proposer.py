@@ -2,7 +2,6 @@
 
 from collections import deque
 from functools import partial
-from typing import Generic
 
 from durable_streams_cluster.common.formats import MIN_FEATURE_LEVEL
 from durable_streams_cluster.common.ids import Index, Term
@@ -14,7 +13,7 @@ from durable_streams_cluster.replica.feature_level import FeatureLevels
 from durable_streams_cluster.replica.forwarding import ForwardSequencer, reject_as_non_leader
 from durable_streams_cluster.replica.messages import ForwardedBatch, ForwardRejection, RejectReason
 from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
-from durable_streams_cluster.replica.proposals import ProposalQueue, W
+from durable_streams_cluster.replica.proposals import ProposalQueue
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.streams.commands import Append, estimate_size, is_expensive_to_apply, may_use_headroom
@@ -29,7 +28,7 @@ One delete can drop a chain of 65 streams, so an entry drops about a thousand at
 _NO_ORIGIN = Origin()
 
 
-class Proposer(Generic[W]):
+class Proposer[W]:
     """Builder of the leader's log entries. It is idle on a follower.
 
     Attributes:

@@ -5,8 +5,6 @@ applied that index. Its state then includes every write that was acknowledged be
 arrive between two steps share one request, unless they name too many streams.
 """
 
-from typing import Generic, TypeVar
-
 import msgspec
 
 from durable_streams_cluster.common.ids import Index
@@ -14,12 +12,9 @@ from durable_streams_cluster.common.ids import Index
 MAX_PATHS_PER_REQUEST = 256
 """Maximum number of stream paths in one request. It bounds the size of the message and the leader's work on it."""
 
-R = TypeVar("R")
-"""The caller's token for a read, returned when the read may proceed."""
 
-
-class ReadBarrier(msgspec.Struct, Generic[R]):
-    """A read that waits at the barrier."""
+class ReadBarrier[R](msgspec.Struct):
+    """A read that waits at the barrier. The caller's ``token`` is returned when the read may proceed."""
 
     token: R
     since_ms: int
@@ -29,7 +24,7 @@ class ReadBarrier(msgspec.Struct, Generic[R]):
     """Whether the read restarts that stream's sliding TTL."""
 
 
-class ReadBarrierQueue(Generic[R]):
+class ReadBarrierQueue[R]:
     """The waiting reads, in three stages: unsent, awaiting a read index, and awaiting the apply of that index."""
 
     def __init__(self, run_id: int) -> None:

@@ -1,7 +1,6 @@
 """The local replica: Raft core, log and stream state machine on one store, combined into one sans-I/O machine."""
 
 from collections.abc import Callable, Collection
-from typing import Generic
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import (
@@ -52,9 +51,9 @@ from durable_streams_cluster.replica.messages import (
     StateHash,
 )
 from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
-from durable_streams_cluster.replica.proposals import ProposalQueue, W
+from durable_streams_cluster.replica.proposals import ProposalQueue
 from durable_streams_cluster.replica.proposer import Proposer
-from durable_streams_cluster.replica.read_barrier import R, ReadBarrier, ReadBarrierQueue
+from durable_streams_cluster.replica.read_barrier import ReadBarrier, ReadBarrierQueue
 from durable_streams_cluster.replica.snapshot_transfer import SnapshotTransfer
 from durable_streams_cluster.replica.snapshots import ReceivedSnapshot, SnapshotInstalled
 from durable_streams_cluster.storage.kv import KvView, WriteBatch
@@ -69,7 +68,7 @@ _INITIAL_LEADERLESS_TICKS = 1_000_000
 """The initial ``leaderless_ticks`` of a node that has peers."""
 
 
-class Replica(Generic[W, R]):
+class Replica[W, R]:
     """One member of the Raft group. The package docstring describes how to drive it.
 
     ``W`` and ``R`` are the types of the caller's tokens for writes and reads.

@@ -7,7 +7,6 @@ from durable_streams_cluster.raft import Event, MembershipChanged, RaftCore, Sna
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.feature_level import FeatureLevels
 from durable_streams_cluster.replica.messages import Envelope, SnapshotChunk, SnapshotChunkAck
-from durable_streams_cluster.replica.proposals import W
 from durable_streams_cluster.replica.snapshots import ReceivedSnapshot, SnapshotReceiver, SnapshotSender
 from durable_streams_cluster.storage.kv import KvView
 from durable_streams_cluster.storage.stream_reader import StreamReader
@@ -40,7 +39,7 @@ class SnapshotTransfer:
         elif isinstance(event, SteppedDown):
             self.sender.cancel_all()
 
-    def on_ack(self, effects: Effects[W], follower: NodeId, ack: SnapshotChunkAck) -> None:
+    def on_ack[W](self, effects: Effects[W], follower: NodeId, ack: SnapshotChunkAck) -> None:
         """Process a follower's acknowledgement of a chunk."""
         sent = self.sender.on_ack(follower, ack)
         if sent is not None:
@@ -55,7 +54,7 @@ class SnapshotTransfer:
         """
         return chunk.term == self._core.term and self.complete is None
 
-    def on_chunk(self, effects: Effects[W], leader: NodeId, chunk: SnapshotChunk) -> None:
+    def on_chunk[W](self, effects: Effects[W], leader: NodeId, chunk: SnapshotChunk) -> None:
         """Stage a chunk that passed ``accepts``, and acknowledge it unless it completes the snapshot."""
         result = self.receiver.on_chunk(effects.batch, leader, chunk)
         if isinstance(result, ReceivedSnapshot):
@@ -64,7 +63,7 @@ class SnapshotTransfer:
         elif result is not None:
             effects.outbox.append(Envelope(leader, result))
 
-    def advance(self, effects: Effects[W]) -> bool:
+    def advance[W](self, effects: Effects[W]) -> bool:
         """Send the next chunks, and delete some keys of obsolete snapshots. Return whether another step has work."""
         has_more = self.receiver.sweep(effects.batch) or self.complete is not None
         if not self.sender.transfers:

@@ -104,7 +104,7 @@ class PageBudget:
             reservation.release()
         return result
 
-    async def _acquire(self, reservation: "PageReservation", key: Hashable, size: int, memory_bytes: int) -> "_Charge":
+    async def _acquire(self, reservation: PageReservation, key: Hashable, size: int, memory_bytes: int) -> _Charge:
         """Attach ``reservation`` to the charge of ``key``. A new charge waits until the principal has capacity."""
         request = _Request(reservation, key, current_principal.get(), size, memory_bytes)
         pages = self._classes[size_class(size)]
@@ -124,7 +124,7 @@ class PageBudget:
                     del pages.backlogs[request.principal]
                 self._grant(pages)
 
-    def _grant(self, pages: "_SizeClass") -> None:
+    def _grant(self, pages: _SizeClass) -> None:
         """Start the waiting reads that have capacity now. A principal that is served moves to the end of the queue."""
         for principal, backlog in tuple(pages.backlogs.items()):
             waiting_count = len(backlog)
@@ -140,7 +140,7 @@ class PageBudget:
                 if backlog:
                     pages.backlogs[principal] = backlog
 
-    def _reserve(self, request: "_Request") -> "_Charge":
+    def _reserve(self, request: _Request) -> _Charge:
         """Move the reservation of the request's task to the request's key, even if there is no capacity."""
         charge = self._charges.get(request.key)
         if charge is None:
@@ -153,24 +153,24 @@ class PageBudget:
         request.reservation.on_release = partial(self._release, charge)
         return charge
 
-    def _release(self, charge: "_Charge") -> None:
+    def _release(self, charge: _Charge) -> None:
         charge.reservation_count -= 1
         if not charge.reservation_count:
             del self._charges[charge.key]
             charge.page = None  # A traceback may still refer to the charge.
             self._resize(charge, 0)
 
-    async def _build(self, charge: "_Charge", size: int, build: Callable[[], Awaitable[Page | None]]) -> None:
+    async def _build(self, charge: _Charge, size: int, build: Callable[[], Awaitable[Page | None]]) -> None:
         async with self._permits.permit(size):
             self._set_page(charge, await build())
 
-    def _set_page(self, charge: "_Charge", page: Page | None) -> None:
+    def _set_page(self, charge: _Charge, page: Page | None) -> None:
         """Replace the memory that was reserved for a page with what the page can take."""
         if page is not None and charge.page is None and charge.reservation_count:
             charge.page = page
             self._resize(charge, _estimate_page_memory(page))
 
-    def _resize(self, charge: "_Charge", memory_bytes: int) -> None:
+    def _resize(self, charge: _Charge, memory_bytes: int) -> None:
         charge.pages.add(charge.principal, memory_bytes - charge.memory_bytes)
         charge.memory_bytes = memory_bytes
         self._grant(charge.pages)
@@ -225,7 +225,7 @@ class _Charge:
 class _Request:
     """A task's request to hold a page."""
 
-    reservation: "PageReservation"
+    reservation: PageReservation
     key: Hashable
     principal: str | None
     size: int

@@ -115,7 +115,7 @@ class GatewayBroadcasts:
             self._broadcaster.publish(self, topic, payload)
         return True
 
-    async def _listen(self, _: bool) -> AsyncGenerator[Messages, None]:
+    async def _listen(self, _: bool) -> AsyncGenerator[Messages]:
         if self._is_listening:
             raise BadRequest("method", f"{LISTEN.name} is already open on this link")
         self._is_listening = True

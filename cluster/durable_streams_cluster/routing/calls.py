@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from durable_streams_cluster.api.shards import Method, Request, Response
+from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.formats import decode_msgpack
@@ -22,19 +22,21 @@ class CallTable:
 
     def __init__(self) -> None:
         self._handlers: dict[str, tuple[type, Callable[[Any], Awaitable[Any]]]] = {}
-        self._stream_handlers: dict[str, tuple[type, Callable[[Any], AsyncGenerator[Any, None]]]] = {}
+        self._stream_handlers: dict[str, tuple[type, Callable[[Any], AsyncGenerator[Any]]]] = {}
 
-    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
+    def serve[Request, Response](
+        self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]
+    ) -> None:
         """Register this node's handler for ``call``."""
         self._handlers[method.name] = method.request_type, handler
 
-    def serve_stream(
-        self, method: Method[Request, Response], handler: Callable[[Request], AsyncGenerator[Response, None]]
+    def serve_stream[Request, Response](
+        self, method: Method[Request, Response], handler: Callable[[Request], AsyncGenerator[Response]]
     ) -> None:
         """Register this node's handler for ``stream``."""
         self._stream_handlers[method.name] = method.request_type, handler
 
-    def restricted_to(self, *methods: Method[Any, Any]) -> "CallTable":
+    def restricted_to(self, *methods: Method[Any, Any]) -> CallTable:
         """Return a table that has only the current handlers of ``methods``."""
         table = CallTable()
         names = {method.name for method in methods}
@@ -49,7 +51,7 @@ class CallTable:
         request_type, handler = self._handlers[method]
         return encode(await handler(_decode(request, request_type)))
 
-    async def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes]:
         """Execute a streaming call from a link and yield its responses."""
         if method not in self._stream_handlers:
             raise self._unknown_method(method)
@@ -72,7 +74,7 @@ class RoutedShardCalls(CallTable):
         self.slots = slots
         self._client_of = client_of
 
-    async def call(
+    async def call[Request, Response](
         self, shard: int, method: Method[Request, Response], request: Request, *, timeout_s: float
     ) -> Response:
         """Call the shard's leader if it is known, otherwise any member. A call that was sent is never retried."""
@@ -85,7 +87,9 @@ class RoutedShardCalls(CallTable):
             raise OutcomeUnknown(f"call {method.name} did not finish within {timeout_s:g} s") from None
         return response
 
-    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncGenerator[Response, None]:
+    def stream[Request, Response](
+        self, shard: int, method: Method[Request, Response], request: Request
+    ) -> AsyncGenerator[Response]:
         """Call a streaming method. The handler is paused while the caller does not consume its responses."""
         if shard != self.shard:
             return self._client_of(shard).stream(method, request)

@@ -57,7 +57,7 @@ class Interrupted(Unavailable):
 class LinkObserver(Protocol):
     """The owner of client links."""
 
-    def on_link_changed(self, link: "ClientLink") -> None:
+    def on_link_changed(self, link: ClientLink) -> None:
         """Handle a change in the link's status, or its drain, silence or closure."""
         ...
 
@@ -158,7 +158,7 @@ class ClientLink(Endpoint[ServerMessage]):
         """Start a live read at ``at``, or at the tail if that is None. Return the function that cancels it."""
         return partial(self._cancel, self._open(lambda request_id: Follow(request_id, path, at), on_end, on_page))
 
-    async def stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
+    async def stream(self, method: str, request: bytes) -> AsyncGenerator[bytes]:
         """Yield the responses of a streaming call. Raises the handler's error, or Unavailable if the link is lost."""
         received: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
         request_id = self._open(lambda new: Call(new, method, request, True), received.put_nowait, received.put_nowait)

@@ -98,7 +98,7 @@ class DirectoryService:
                 "Otherwise, stop its nodes and start this node again"
             )
 
-    async def _watch(self, _: bool) -> AsyncGenerator[Directory, None]:
+    async def _watch(self, _: bool) -> AsyncGenerator[Directory]:
         last_sent = None
         with self._streams.watch(DIRECTORY_STREAM) as watch:
             while True:

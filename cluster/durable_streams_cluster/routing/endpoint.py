@@ -21,7 +21,7 @@ import struct
 from collections import Counter, deque
 from collections.abc import Callable, Hashable
 from enum import IntEnum
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -54,8 +54,6 @@ _BATCH, _FRAGMENT, _LAST_FRAGMENT, _ACKNOWLEDGEMENT, _HUGE_FRAGMENT, _LAST_HUGE_
 _HEADER = struct.Struct("!BI")
 _ARRAY_HEADER = struct.Struct("!BH")
 _MSGPACK_ARRAY16 = 0xDC
-
-MessageT = TypeVar("MessageT")
 
 
 class MessageClass(IntEnum):
@@ -107,7 +105,7 @@ class _MessageHeader(msgspec.Struct, frozen=True, array_like=True):
     id: object = None
 
 
-class Endpoint(Generic[MessageT]):
+class Endpoint[MessageT]:
     """Base class of both ends of a link. Subclasses handle the messages, and send them already encoded.
 
     Attributes:
@@ -115,7 +113,7 @@ class Endpoint(Generic[MessageT]):
         silent_ticks: The number of ticks since the last frame arrived.
     """
 
-    def __init__(self, channel: Channel, decoder: "msgspec.msgpack.Decoder[Any]", timeout_s: float) -> None:
+    def __init__(self, channel: Channel, decoder: msgspec.msgpack.Decoder[Any], timeout_s: float) -> None:
         """Initialize the endpoint. ``decoder`` decodes a list of messages.
 
         The link closes if the other end sends nothing, or acknowledges none of the queued messages, for ``timeout_s``.

@@ -67,7 +67,7 @@ class LinkServer:
     def _measure_replies(self) -> Usage:
         return Usage(max((link.small_backlog_bytes for link in self.links), default=0), MAX_SMALL_REPLY_BYTES // 2)
 
-    def accept(self, channel: Channel, streams: ShardService, calls: CallTable | None = None) -> "ServerLink":
+    def accept(self, channel: Channel, streams: ShardService, calls: CallTable | None = None) -> ServerLink:
         """Serve a link until it closes. The client is trusted: it may do whatever ``streams`` and ``calls`` allow."""
         link = ServerLink(channel, self, streams, calls)
         self.links[link] = None

@@ -20,7 +20,7 @@ class _Descending:
 
     path: str
 
-    def __lt__(self, other: "_Descending") -> bool:
+    def __lt__(self, other: _Descending) -> bool:
         return self.path > other.path
 
 

@@ -91,7 +91,7 @@ class Read(_Message, frozen=True, tag=3):
     principal: str | None = msgspec.field(default_factory=current_principal.get)
 
     @classmethod
-    def create(cls, request_id: int, path: str, start: ReadStart, max_bytes: int | None, limit: int | None) -> "Read":
+    def create(cls, request_id: int, path: str, start: ReadStart, max_bytes: int | None, limit: int | None) -> Read:
         """Return the request for a read from ``start``."""
         if isinstance(start, Tail):
             return cls(request_id, path, max_bytes, limit, tail=start)

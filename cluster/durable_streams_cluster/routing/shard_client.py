@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from random import Random, SystemRandom
-from typing import Any, TypeVar
+from typing import Any
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.incarnation import IncarnationBinder
@@ -63,9 +63,6 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 
 QUEUE_TIMEOUT_S = 5.0
 """Time for which a call waits for a usable link. Reads and writes wait as long as they would for a leader on a node."""
-
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
 
 
 class ShardClient:
@@ -292,7 +289,9 @@ class ShardClient:
 
     # ----------------------------------------------------------------------------------------------------------- calls
 
-    async def call(self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout_s: float) -> ResponseT:
+    async def call[RequestT, ResponseT](
+        self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout_s: float
+    ) -> ResponseT:
         """Send a call once, and return its response. See ``ShardCalls.call`` for the errors."""
         now_s = _now_s()
         body = encode(request)
@@ -307,7 +306,9 @@ class ShardClient:
         except UnknownFormat as error:
             raise OutcomeUnknown(f"{error}; the call may or may not have taken effect") from error
 
-    async def stream(self, method: Method[RequestT, ResponseT], request: RequestT) -> AsyncGenerator[ResponseT, None]:
+    async def stream[RequestT, ResponseT](
+        self, method: Method[RequestT, ResponseT], request: RequestT
+    ) -> AsyncGenerator[ResponseT]:
         """Yield the responses to a streaming call. See ``ShardCalls.stream`` for the errors."""
         link = await self._wait_for_link(_now_s() + QUEUE_TIMEOUT_S)
         async with aclosing(link.stream(method.name, encode(request))) as responses:

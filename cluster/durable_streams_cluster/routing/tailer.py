@@ -56,7 +56,7 @@ class TailerPool:
     def __len__(self) -> int:
         return len(self._tailers)
 
-    def get(self, path: str) -> "Tailer | None":
+    def get(self, path: str) -> Tailer | None:
         """Return the stream's tailer, or None if it has none."""
         return self._tailers.get(path)
 
@@ -87,7 +87,7 @@ class TailerPool:
         elif (tailer := self._tailers.get(path)) is not None:
             tailer.remove(token)
 
-    def hand_over(self, find_successor: Callable[[str], "TailerPool"]) -> None:
+    def hand_over(self, find_successor: Callable[[str], TailerPool]) -> None:
         """Move all current and future readers to the pool that ``find_successor`` returns for their path.
 
         The first page of a new tailer notifies its readers, so they miss no change.
@@ -98,7 +98,7 @@ class TailerPool:
                 self.register(path, token, notify)
         self.close()
 
-    def on_cache_resized(self, tailer: "Tailer", delta_bytes: int) -> None:
+    def on_cache_resized(self, tailer: Tailer, delta_bytes: int) -> None:
         """Account for a change in a cache's size, and empty the least recently updated caches while over budget."""
         if self._tailers.get(tailer.path) is tailer:
             self._tailers[tailer.path] = self._tailers.pop(tailer.path)
@@ -110,7 +110,7 @@ class TailerPool:
             self._size -= victim.cache.memory_bytes
             victim.cache.trim(0)
 
-    def discard(self, tailer: "Tailer") -> None:
+    def discard(self, tailer: Tailer) -> None:
         """Remove a tailer that has finished or has no readers, and release its cache."""
         if self._tailers.get(tailer.path) is tailer:
             del self._tailers[tailer.path]

@@ -58,7 +58,7 @@ class NodeCore:
         authenticator: Authenticator | None,
         metrics: Metrics,
         readiness: Readiness,
-        span_factory: "SpanFactory | None" = None,
+        span_factory: SpanFactory | None = None,
         create_peers: Callable[[WriteOnce[MembershipManager]], PeerEndpoint] | None = None,
         standalone_reason: str = "",
         diagnostics: Mapping[str, Callable[[], str]] | None = None,

@@ -233,7 +233,7 @@ class EmbeddedNode:
                 await run_store_call(opening.result().kv.close)
             raise
 
-    async def _stop(self, run: "_Run") -> None:
+    async def _stop(self, run: _Run) -> None:
         stopping = asyncio.ensure_future(run.stop())
         try:
             await asyncio.shield(stopping)

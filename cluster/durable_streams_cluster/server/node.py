@@ -89,7 +89,7 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
         await node.stop()
 
 
-async def open_node(config: Config, security: Security, metrics: Metrics) -> "Node":
+async def open_node(config: Config, security: Security, metrics: Metrics) -> Node:
     """Open the store and build a node on it. If the store is corrupt, build a node that rejoins its cluster."""
     if config.in_memory:
         return Node(open_store.open_in_memory(config), security=security, metrics=metrics)

@@ -1,10 +1,10 @@
 """Open a data directory, validate its identity against its store, and handle a corrupt store."""
 
 import logging
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from random import SystemRandom
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from durable_streams_cluster.common.errors import ConfigError, CorruptData, StorageError
 from durable_streams_cluster.common.ids import NodeId
@@ -24,8 +24,6 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 
 log = logging.getLogger(__name__)
 
-StoreT_co = TypeVar("StoreT_co", covariant=True)
-
 
 class CorruptStore(NamedTuple):
     """A store that cannot be used: the identity that its directory had, and the corruption that was found."""
@@ -34,7 +32,8 @@ class CorruptStore(NamedTuple):
     reason: str
 
 
-class NodeStorage(NamedTuple, Generic[StoreT_co]):
+@dataclass(frozen=True)
+class NodeStorage[StoreT]:
     """The store and the identity that a node is built on. This process holds the lock of an open data directory."""
 
     config: Config
@@ -42,7 +41,7 @@ class NodeStorage(NamedTuple, Generic[StoreT_co]):
     stored_identity: StoredIdentity
     file: IdentityFile | None
     """Persists the identity. None on an in-memory node, which cannot have peers."""
-    kv: StoreT_co
+    kv: StoreT
 
 
 def open_directory(config: Config) -> NodeStorage[Kv]:

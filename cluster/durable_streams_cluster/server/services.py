@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.admin.erasure import Eraser, PurgeRequester
@@ -91,10 +91,7 @@ class HttpFrontend(Protocol):
         ...
 
 
-F = TypeVar("F", bound=HttpFrontend)
-
-
-class NodeServices(Generic[F]):
+class NodeServices[F: HttpFrontend]:
     """The replica and everything that serves its streams. Built once, after the node has joined a cluster.
 
     Args:

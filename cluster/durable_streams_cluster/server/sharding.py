@@ -50,7 +50,7 @@ def build_sharded_node(
     budget: ResponseBudget,
     metrics: Metrics,
     rng: Random,
-    span_factory: "SpanFactory | None",
+    span_factory: SpanFactory | None,
     on_fatal: Callable[[ConfigError], None],
 ) -> ShardedNode:
     """Build the node's connection to the other shards, and accept their links on the peer port."""

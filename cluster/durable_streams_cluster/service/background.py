@@ -109,7 +109,7 @@ class BackgroundTasks:
             try:
                 async with asyncio.timeout(LAG_CHECK_S):
                     await self._group.read_barrier()
-            except (TimeoutError, ClusterError):
+            except TimeoutError, ClusterError:
                 if self._group.leader is not None:
                     self._end_live_reads()
 

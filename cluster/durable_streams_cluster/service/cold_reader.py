@@ -11,7 +11,6 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TypeVar
 
 from durable_streams_cluster.common.errors import ClusterError, DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import KIB, MIB
@@ -29,7 +28,6 @@ from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 MAX_WINDOW_BYTES = 4 * MIB
 """The most stream data that one miss or one prefetch downloads, in addition to one block."""
@@ -73,7 +71,7 @@ class ColdReader:
     def _measure(self) -> Usage:
         return Usage(self._held_bytes + self._large_bytes, 2 * self._max_bytes)
 
-    async def run(self, operation: Callable[[], Awaitable[T]], window_bytes: int = 0) -> T:
+    async def run[T](self, operation: Callable[[], Awaitable[T]], window_bytes: int = 0) -> T:
         """Run an operation, and repeat it whenever it has missed a block. The streams may change between attempts.
 
         Args:

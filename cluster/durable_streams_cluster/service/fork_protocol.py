@@ -6,7 +6,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
-from typing import TypeVar
 
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.common.errors import ClusterError
@@ -17,8 +16,6 @@ from durable_streams_cluster.streams.outcomes import (
     ForkRefusal,
     Pinned,
 )
-
-T = TypeVar("T")
 
 CALL_TIMEOUT_S = 5.0
 """Timeout of a call to another shard. That is enough for the shard to elect a leader."""
@@ -78,7 +75,7 @@ class ForkSteps:
             self.listener(step)
 
 
-async def sweep(
+async def sweep[T](
     read_batch: Callable[[T | None, int], list[T]],
     shard_of: Callable[[T], int],
     process: Callable[[T], Awaitable[object]],

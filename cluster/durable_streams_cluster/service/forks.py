@@ -22,7 +22,7 @@ from collections import Counter, deque
 from collections.abc import Generator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -46,8 +46,6 @@ MAX_QUEUED_WRITES = 1_000
 """Maximum number of writes queued for one pending fork."""
 MAX_SEARCHES = 4
 """Maximum number of concurrent probes, and of concurrent full searches. Each holds one append in memory."""
-
-ForkCommand = TypeVar("ForkCommand", Create, Pin)
 
 
 class QueuedWrite(NamedTuple):
@@ -218,7 +216,9 @@ class ForkResolver:
         self._check_timeout(queued_at_s)
         future.follow(self._group.propose(command, size))
 
-    async def _propose_fork(self, command: ForkCommand, size: int, queued_at_s: float, pending: _OwnerForks) -> Outcome:
+    async def _propose_fork[ForkCommand: (Create, Pin)](
+        self, command: ForkCommand, size: int, queued_at_s: float, pending: _OwnerForks
+    ) -> Outcome:
         """Resolve and propose a command whose memory is reserved, until the state machine does not ask for a retry."""
         assert command.fork is not None
         view = self._group.view
@@ -235,7 +235,7 @@ class ForkResolver:
                 self._group.release(size)
             try:
                 return await self._group.propose(resolved, size)
-            except (StaleForkPoint, PathReserved):
+            except StaleForkPoint, PathReserved:
                 # This replica has applied the rejection, so it has also applied its cause.
                 self._group.reserve(command, size)
 
@@ -243,7 +243,9 @@ class ForkResolver:
         if asyncio.get_running_loop().time() - queued_at_s > self._timeout_s:
             raise Unavailable("timed out waiting for a fork point to be resolved; nothing was stored")
 
-    async def _resolve(self, command: ForkCommand, queued_at_s: float, pending: _OwnerForks) -> ForkCommand:
+    async def _resolve[ForkCommand: (Create, Pin)](
+        self, command: ForkCommand, queued_at_s: float, pending: _OwnerForks
+    ) -> ForkCommand:
         """Resolve a fork point on the shard that stores it, or locally with a probe or else with a full search."""
         assert command.fork is not None
         remote = None if self._is_repeated(command) else await self._inherited.resolve_fork_point(command.fork)
@@ -262,11 +264,11 @@ class ForkResolver:
                     resolved = await _run_slice(search)
         return resolved
 
-    def _is_repeated(self, command: ForkCommand) -> bool:
+    def _is_repeated[ForkCommand: (Create, Pin)](self, command: ForkCommand) -> bool:
         """Return whether the fork's path exists, so that the request is only compared with the existing stream."""
         return isinstance(command, Create) and self._group.view.find_live(command.path) is not None
 
-    def _search(self, command: ForkCommand) -> Generator[None, None, ForkCommand]:
+    def _search[ForkCommand: (Create, Pin)](self, command: ForkCommand) -> Generator[None, None, ForkCommand]:
         """Return the command with its resolved fork point, or unchanged if it is likely to need none."""
         assert command.fork is not None
         if self._is_repeated(command):
@@ -275,7 +277,7 @@ class ForkResolver:
         return replace(command, resolved_fork=resolved_fork)
 
 
-async def _run_slice(search: Generator[None, None, ForkCommand]) -> ForkCommand | None:
+async def _run_slice[ForkCommand: (Create, Pin)](search: Generator[None, None, ForkCommand]) -> ForkCommand | None:
     """Run one slice of a search, then let other tasks run. Return the result, or None if the search is unfinished."""
     try:
         next(search)

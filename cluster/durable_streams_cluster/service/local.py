@@ -416,7 +416,7 @@ class LocalStreamService:
         try:
             async with asyncio.timeout(CRLF_WAIT_S):
                 previous = await self.inherited.byte_at(meta, page.start.position - 1)
-        except (Unavailable, DataLoss, TimeoutError, SegmentLost):
+        except Unavailable, DataLoss, TimeoutError, SegmentLost:
             return page  # Tailing must not depend on the other shard. At worst, SSE sends two line breaks for one.
         return replace(page, after_cr=True, encoded={}) if previous == b"\r" else page
 

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Generator, Iterator
 from functools import partial
 from itertools import chain, islice, takewhile
-from typing import TypeVar, cast
+from typing import cast
 
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.config.prefix_policies import Policies
@@ -26,8 +26,6 @@ from durable_streams_cluster.streams.commands import Pack
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.task_index import TaskIndex
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter
-
-T = TypeVar("T")
 
 MAX_QUEUED_STREAMS = 50_000
 CHECKS_PER_AGE = 4
@@ -68,7 +66,7 @@ class Pacer:
     def _now_s(self) -> float:
         return self._metrics.monotonic_ns() / 1e9
 
-    async def run(self, slices: Generator[None, None, T]) -> T:
+    async def run[T](self, slices: Generator[None, None, T]) -> T:
         """Run a computation that yields after each slice of work, and return its result."""
         while True:
             started_s = self._now_s()

@@ -10,7 +10,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Iterable
 
-from durable_streams_cluster.api.shards import Method, Request, Response, ShardCalls
+from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, StorageError, Unavailable
 from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -108,7 +108,9 @@ class Reconciler:
                 return page.generation_floor
             after = page.after
 
-    async def _call(self, shard: int, method: Method[Request, Response], request: Request) -> Response:
+    async def _call[Request, Response](
+        self, shard: int, method: Method[Request, Response], request: Request
+    ) -> Response:
         try:
             return await self._shards.call(shard, method, request, timeout_s=CALL_TIMEOUT_S)
         except ClusterError as error:

@@ -44,7 +44,7 @@ class UsageReporter:
     def __init__(self, group: GroupHandle) -> None:
         self._group = group
 
-    async def watch(self, _request: UsageRequest) -> AsyncGenerator[UsageReport, None]:
+    async def watch(self, _request: UsageRequest) -> AsyncGenerator[UsageReport]:
         """Yield the usage of all owners, and then its changes. End if the subscriber must start again.
 
         Raises:

@@ -206,7 +206,7 @@ class RetentionManager:
             try:
                 async with asyncio.timeout(QUERY_WAIT_S):
                     return await self._inherited.last_boundary(meta, position)
-            except (Unavailable, DataLoss, TimeoutError):
+            except Unavailable, DataLoss, TimeoutError:
                 self._can_query_shards = False
             except SegmentLost:
                 pass

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Generator, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError
@@ -15,8 +15,6 @@ from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.records import Record
 from durable_streams_cluster.streams.task_index import TaskIndex
-
-T = TypeVar("T")
 
 STREAMS_PER_ROUND = 500
 """Maximum number of streams examined in one round, which is one run of a periodic background task."""
@@ -54,7 +52,7 @@ def is_stored_data_unchanged(view: StreamReader, ref: StreamRef, meta: StreamMet
     )
 
 
-async def run_slices(slices: Generator[object, None, T], is_valid: Callable[[], bool]) -> T | None:
+async def run_slices[T](slices: Generator[object, None, T], is_valid: Callable[[], bool]) -> T | None:
     """Run ``slices`` and let other tasks run between them.
 
     Args:
@@ -144,7 +142,7 @@ class TaskScanner:
         return list(streams.values())
 
 
-async def read_unchanged(
+async def read_unchanged[T](
     view: StreamReader, cold: ColdReader | None, ref: StreamRef, meta: StreamMeta, operation: Callable[[], T]
 ) -> T:
     """Return the result of an operation on a stream's records. ``cold`` may be None only for an internal stream.

@@ -9,7 +9,7 @@ raises ``CorruptData``.
 from collections.abc import Callable, Iterator
 from operator import lt
 from struct import Struct, pack, unpack_from
-from typing import TypeVar, get_args
+from typing import get_args
 from zlib import crc32
 
 import msgspec
@@ -32,8 +32,6 @@ from durable_streams_cluster.streams.user_metadata import UserMetadata
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])
 _UNKNOWN_RECORD_FORMAT = "cannot decode record: unknown format; another build wrote it, or the file is corrupt"
-
-T = TypeVar("T")
 
 
 class Origin(EncodedStruct, frozen=True, array_like=True, gc=False):
@@ -104,7 +102,7 @@ def _to_storage_error(description: str, error: Exception) -> StorageError:
     return CorruptData(f"cannot decode {description}: {error}")
 
 
-def _make_decoder(value_type: type[T], description: str) -> Callable[[bytes], T]:
+def _make_decoder[T](value_type: type[T], description: str) -> Callable[[bytes], T]:
     decoder = msgspec.msgpack.Decoder(value_type)
 
     def decode(data: bytes) -> T:
@@ -281,7 +279,7 @@ def record_boundaries(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
         boundaries = unpack_from(f">{count}I", value, _MULTI_RECORD.size) if count and size >= 0 else (0,)
     else:
         raise CorruptData(_UNKNOWN_RECORD_FORMAT)
-    if not all(map(lt, (0, *boundaries), (*boundaries, size))):
+    if not all(map(lt, (0, *boundaries), (*boundaries, size), strict=True)):
         raise CorruptData("cannot decode record: invalid append boundaries")
     return end - size, boundaries
 

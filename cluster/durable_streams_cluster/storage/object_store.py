@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import obstore
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
     from durable_streams_common.s3 import S3Settings
 
-T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 4.0
 """Time limit of a request, in addition to its transfer time. It is below the limit of a query from another shard."""
@@ -112,7 +111,7 @@ class ObjectStoreBucket:
     async def list_paths(self, prefix: str) -> list[str]:
         """Return the paths of the objects under a prefix."""
 
-        async def start_listing() -> tuple["AsyncIterator[Sequence[ObjectMeta]]", "Sequence[ObjectMeta]"]:
+        async def start_listing() -> tuple[AsyncIterator[Sequence[ObjectMeta]], Sequence[ObjectMeta]]:
             pages = obstore.list(self._store, prefix, chunk_size=1_000)
             return pages, await _next_page(pages)
 
@@ -207,7 +206,7 @@ class ObjectStoreBucket:
             if not await self._is_missing(path, error):
                 raise
 
-    async def _request(self, operation: str, request: Awaitable[T], size: int) -> T:
+    async def _request[T](self, operation: str, request: Awaitable[T], size: int) -> T:
         timeout_s = REQUEST_TIMEOUT_S + size / MIN_BYTES_PER_S
         try:
             async with asyncio.timeout(timeout_s):
@@ -229,7 +228,7 @@ class ObjectStoreBucket:
         self._requests[operation, "ok"] += 1
         return result
 
-    async def _send_to_region(self, send: Callable[[], Awaitable[T]]) -> T:
+    async def _send_to_region[T](self, send: Callable[[], Awaitable[T]]) -> T:
         """Send a request. If the bucket is in another region, switch to it and send the request again, like boto3."""
         store = self._store
         try:
@@ -244,7 +243,7 @@ class ObjectStoreBucket:
         return await send()
 
 
-def _load_settings(url: str, environ: Mapping[str, str]) -> "S3Settings":
+def _load_settings(url: str, environ: Mapping[str, str]) -> S3Settings:
     from durable_streams_common.s3 import S3Settings  # boto3 is slow to import, and a directory does not need it.
 
     return S3Settings(urlsplit(url).netloc, environ)
@@ -291,13 +290,13 @@ def _open_s3_in_region(url: str, environ: Mapping[str, str], region: str | None)
     return _open_s3(url, {**environ, "AWS_REGION": region})
 
 
-def _load_credentials(settings: "S3Settings") -> "S3Credential":
+def _load_credentials(settings: S3Settings) -> S3Credential:
     key_id, secret_key, token = settings.load_credentials()
     expires_at = datetime.fromtimestamp(SystemClock().wall_ms() / 1000 + _CREDENTIALS_LIFETIME_S, UTC)
     return {"access_key_id": key_id, "secret_access_key": secret_key, "token": token, "expires_at": expires_at}
 
 
-async def _next_page(pages: AsyncIterator[Sequence[T]]) -> Sequence[T]:
+async def _next_page[T](pages: AsyncIterator[Sequence[T]]) -> Sequence[T]:
     # The built-in ``anext(pages, default)`` fails with SystemError for an iterator that returns futures.
     async for page in pages:
         return page

@@ -5,7 +5,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice, starmap
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from durable_streams_cluster.common.errors import CorruptData, Unavailable
 from durable_streams_cluster.common.limits import MIB
@@ -46,9 +46,6 @@ _KEY_RANGES: Mapping[Tier, Callable[..., tuple[bytes, bytes]]] = {
     Tier.BLOCKS: keys.extent_range,
     Tier.BUCKET: keys.cold_extent_range,
 }
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class BlockMissing(Unavailable):
@@ -155,7 +152,7 @@ class StreamReader:
         self.usage_watchers: dict[object, set[str]] = {}
         """Sets to which a commit adds each owner whose usage it changed, by a key that the watcher chooses."""
 
-    def _load(self, key: bytes, decode: Callable[[bytes], V]) -> V | None:
+    def _load[V](self, key: bytes, decode: Callable[[bytes], V]) -> V | None:
         value = self._kv.get(_DATA, key)
         return decode(value) if value is not None else None
 
@@ -675,7 +672,7 @@ class WholeExtentView:
         return self._reader.end_and_time(ref, position) if extent is None else (extent.end, extent.last_cluster_ms)
 
 
-def _cache_put(cache: "OrderedDict[K, V]", key: K, value: V) -> V:
+def _cache_put[K, V](cache: OrderedDict[K, V], key: K, value: V) -> V:
     """Insert ``value`` into ``cache`` and return it. Evict the oldest entry if the cache is full."""
     if len(cache) >= MAX_CACHE_ENTRIES:
         cache.popitem(last=False)

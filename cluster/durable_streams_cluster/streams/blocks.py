@@ -5,10 +5,10 @@ one Zstandard frame that holds ``_Columns`` as a MessagePack array.
 """
 
 import struct
-import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from compression import zstd
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import accumulate
@@ -21,11 +21,6 @@ import msgspec
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import KIB, MAX_APPEND_BYTES
 from durable_streams_cluster.streams.records import Record, TimedRecord
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 MAX_BLOCK_BYTES = 256 * KIB
 MAX_BLOCK_APPENDS = 4_096
@@ -82,7 +77,7 @@ class Block:
     load_timing: Callable[[], Timing]
 
     @classmethod
-    def from_records(cls, records: Sequence[TimedRecord]) -> "Block":
+    def from_records(cls, records: Sequence[TimedRecord]) -> Block:
         """Build a block from one or more consecutive records."""
         stored, cluster_ms, wall_ms = zip(*records, strict=True)
         edges = [stored[0].start]
@@ -131,7 +126,7 @@ class Block:
         boundaries = tuple([edge - start for edge in self.edges[first + 1 : last]])
         return Record(end, self.body[start - base : end - base], boundaries)
 
-    def between(self, low: int, high: int) -> "Block":
+    def between(self, low: int, high: int) -> Block:
         """Return the part between two different positions within the block."""
         first_edge = bisect_right(self.edges, low)
         last_edge = bisect_left(self.edges, high)
@@ -145,7 +140,7 @@ class Block:
 
 
 def _deltas(values: Sequence[int]) -> list[int]:
-    return list(map(sub, values[1:], values))
+    return list(map(sub, values[1:], values, strict=False))
 
 
 def _running_sums(deltas: Iterable[int], initial: int | None = None) -> Sequence[int]:
@@ -160,7 +155,7 @@ def encode_block(block: Block) -> bytes:
         _deltas(block.edges),
         _deltas(record_edges),
         _deltas([0, *cluster_ms]),
-        _deltas([0, *map(sub, wall_ms, cluster_ms)]),
+        _deltas([0, *map(sub, wall_ms, cluster_ms, strict=True)]),
         block.body,
     )
     compressor = zstd.ZstdCompressor(_ZSTD_LEVEL)
@@ -204,7 +199,7 @@ def decode_block(value: bytes) -> Block:
 def _decode_timing(columns: bytes, append_count: int) -> Timing:
     try:
         counts, cluster_deltas, offset_deltas = _timing_decoder.decode(columns)
-        wall_deltas = map(add, cluster_deltas, offset_deltas)
+        wall_deltas = map(add, cluster_deltas, offset_deltas, strict=False)
         timing = Timing(_running_sums(counts, 0), _running_sums(cluster_deltas), _running_sums(wall_deltas))
     except (msgspec.DecodeError, struct.error) as error:
         raise CorruptData(f"cannot decode block: {error}") from error

@@ -8,7 +8,7 @@ To add a command or a field, follow "Add a write command" and "Change a format" 
 
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from typing import Annotated, Any, ClassVar, Final, Generic, TypeGuard, TypeVar
+from typing import Annotated, Any, ClassVar, Final, TypeGuard
 
 import msgspec
 from msgspec.structs import replace
@@ -98,7 +98,7 @@ class SessionTag(EncodedStruct, frozen=True, array_like=True, gc=False):
     start_index: int
     """A log index that was applied before the session began."""
     write_id: int
-    previous: "SessionTag | None" = None
+    previous: SessionTag | None = None
     """The tag of the gateway, if the write has passed both a gateway and a node of another shard."""
     acknowledged_upto: int = 0
     """The router no longer needs the outcomes of the writes up to this ID, except for ``unacknowledged``."""
@@ -567,8 +567,6 @@ FIXED_FIELD_BYTES = 1024
 COMPACTED_RECORD_OVERHEAD_BYTES = 100
 """Extra size charged for a compacted record: its framing in the entry, and its key in the write batch."""
 
-C = TypeVar("C")
-
 
 def _always(_command: object) -> bool:
     return True
@@ -578,7 +576,7 @@ def _never(_command: object) -> bool:
     return False
 
 
-class CommandProperties(msgspec.Struct, Generic[C], frozen=True, kw_only=True):
+class CommandProperties[C](msgspec.Struct, frozen=True, kw_only=True):
     """The treatment of one type of command on its way to the state machine. Each function takes the command."""
 
     payload_bytes: Callable[[C], int] = lambda _: 0

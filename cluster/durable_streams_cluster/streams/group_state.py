@@ -102,12 +102,12 @@ class GroupState(EncodedStruct, frozen=True, array_like=True):
             return floor + 1
         return floor + 1 + (self.shard - floor - 1) % MAX_SHARDS
 
-    def allocate_stream_id(self) -> "tuple[int, GroupState]":
+    def allocate_stream_id(self) -> tuple[int, GroupState]:
         """Return a stream ID that is unique among all shards, and the state after its allocation."""
         stream_id = self.next_number(self.next_stream_id - 1)
         return stream_id, replace(self, next_stream_id=stream_id + 1)
 
-    def count_stream(self, path: str, change: int) -> "GroupState":
+    def count_stream(self, path: str, change: int) -> GroupState:
         """Return the state after the stream at ``path`` was created (``change`` is 1) or deleted (-1)."""
         if path.startswith(RESERVED_PREFIX):
             return replace(self, internal_streams=self.internal_streams + change)

@@ -46,7 +46,7 @@ def parse_marker(meta: StreamMeta, producer_id: str, body: bytes) -> Marker | No
         return None
     try:
         return _decode_marker(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

@@ -208,11 +208,11 @@ def _window_position(parts: list[bytes], in_string: int, skeleton: bytes, index:
 def _split(stored: bytes) -> Sequence[msgspec.Raw | bytes]:
     try:
         return _MESSAGES.decode(b"[%b]" % stored)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         pass
     try:
         raw_messages = _MESSAGES.decode(b"[%b]" % _without_surrogates(stored))
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return [stored]
     # The substitution preserves lengths and positions, so slice the original bytes.
     split = list[bytes]()

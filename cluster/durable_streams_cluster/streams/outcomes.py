@@ -96,7 +96,7 @@ class Pinned(Updated, frozen=True, tag=True):
 class ForkAborted(Updated, frozen=True):
     """The intent was aborted instead of completed, because the fork would exceed a limit."""
 
-    violation: "StreamFull | RetryableRejection"
+    violation: StreamFull | RetryableRejection
 
 
 class Held(Updated, frozen=True):

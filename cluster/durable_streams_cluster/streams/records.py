@@ -50,7 +50,7 @@ class Record(EncodedStruct, frozen=True, array_like=True, gc=False):
         index = bisect_left(self.boundaries, position - self.start)
         return index < len(self.boundaries) and self.boundaries[index] == position - self.start
 
-    def between(self, low: int, high: int) -> "Record":
+    def between(self, low: int, high: int) -> Record:
         """Return the part of the record between the byte positions ``low`` and ``high``."""
         start = self.start
         if low <= start and self.end <= high:
@@ -59,7 +59,7 @@ class Record(EncodedStruct, frozen=True, array_like=True, gc=False):
         last = min(high, self.end) - start
         return Record(start + last, self.body[first:last], _cut_boundaries(self.boundaries, first, last))
 
-    def load(self) -> "Record":
+    def load(self) -> Record:
         """Return this record, which is already in memory."""
         return self
 
@@ -79,7 +79,7 @@ class ChunkedRecord(msgspec.Struct, frozen=True):
         """The size of the body in bytes."""
         return self.end - self.start
 
-    def between(self, low: int, high: int) -> "ChunkedRecord":
+    def between(self, low: int, high: int) -> ChunkedRecord:
         """Return the part of the record between the byte positions ``low`` and ``high``."""
         low = max(low, self.start)
         high = min(high, self.end)

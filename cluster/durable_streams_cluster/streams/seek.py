@@ -66,7 +66,7 @@ def split_record(record: StoredRecord) -> Sequence[StoredRecord]:
     if not record.boundaries:
         return (record,)
     loaded = record.load()
-    return list(map(Record, loaded.ends, loaded.appends))
+    return list(map(Record, loaded.ends, loaded.appends, strict=True))
 
 
 class CountResult(NamedTuple):

@@ -31,10 +31,10 @@ class OwnerUsage(EncodedStruct, frozen=True, array_like=True, gc=False):
     stored_bytes: int = 0
     """Own and inherited data, producer state, leases and user metadata."""
 
-    def __add__(self, other: "OwnerUsage") -> "OwnerUsage":
+    def __add__(self, other: OwnerUsage) -> OwnerUsage:
         return OwnerUsage(self.streams + other.streams, self.stored_bytes + other.stored_bytes)
 
-    def __sub__(self, other: "OwnerUsage") -> "OwnerUsage":
+    def __sub__(self, other: OwnerUsage) -> OwnerUsage:
         return OwnerUsage(self.streams - other.streams, self.stored_bytes - other.stored_bytes)
 
 

@@ -43,11 +43,11 @@ class UserMetadata(EncodedStruct, frozen=True, array_like=True, gc=False):
     """The job's last marker, which affects neither the application's object nor its version."""
 
     @classmethod
-    def initial(cls, json: str, created_wall_ms: int) -> "UserMetadata":
+    def initial(cls, json: str, created_wall_ms: int) -> UserMetadata:
         """Return the user metadata of a new stream."""
         return cls(json, 0, created_wall_ms, _digest(json))
 
-    def replaced_by(self, json: str, wall_ms: int) -> "UserMetadata":
+    def replaced_by(self, json: str, wall_ms: int) -> UserMetadata:
         """Return the next revision."""
         return UserMetadata(json, self.revision + 1, wall_ms, self.initial_digest, self.job_marker)
 
@@ -77,7 +77,7 @@ def parse_compaction_request(json: str) -> offsets.Offset | None:
     try:
         value = loads(json)[COMPACT_STATE]
         return offsets.START if value is True else offsets.parse(value)
-    except (ValueError, TypeError, KeyError, RecursionError):  # Authorization passes text that is not validated yet.
+    except ValueError, TypeError, KeyError, RecursionError:  # Authorization passes text that is not validated yet.
         return None
 
 

@@ -61,7 +61,7 @@ def gauge(name: str, help_text: str, samples: Samples, *labels: str) -> Metric:
     return _with_samples(GaugeMetricFamily(PREFIX + name, help_text, labels=labels), samples)
 
 
-def histograms(name: str, help_text: str, by_label: "Mapping[str, Histogram]", label: str) -> Metric:
+def histograms(name: str, help_text: str, by_label: Mapping[str, Histogram], label: str) -> Metric:
     """Build a histogram family with one label. The exported name is ``durable_streams_<name>``."""
     family = HistogramMetricFamily(PREFIX + name, help_text, labels=(label,))
     for value, histogram in sorted(by_label.items()):

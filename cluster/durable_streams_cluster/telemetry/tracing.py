@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from durable_streams_cluster.telemetry.otel import SpanFactory
 
 
-def create_span_factory(*, enabled: bool) -> "SpanFactory | None":
+def create_span_factory(*, enabled: bool) -> SpanFactory | None:
     """Return a span factory, or None if tracing is off. Raises ConfigError if OpenTelemetry is not installed."""
     if not enabled:
         return None

@@ -110,7 +110,7 @@ class Broadcaster:
                 return
             try:
                 batch = _decode(payload[1:])
-            except (msgspec.DecodeError, UnicodeDecodeError):
+            except msgspec.DecodeError, UnicodeDecodeError:
                 log.warning("dropped malformed broadcast", extra={"fields": {"peer": sender}})
                 return
             for topic, message in batch:

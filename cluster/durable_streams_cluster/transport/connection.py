@@ -11,7 +11,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from durable_streams_cluster.common import dns
 from durable_streams_cluster.common.limits import KIB, PeerLimits
@@ -45,8 +45,6 @@ REJECTED_PREFIX = "rejected: "
 _PROTOCOL_ERROR_PREFIX = "protocol error: "
 _LENGTH_BYTES = 4
 _PAYLOAD_KIND = bytes([PAYLOAD])
-
-ConnectionT = TypeVar("ConnectionT", bound="Connection")
 
 
 def encode_frame(kind: int, body: bytes = b"") -> bytes:
@@ -331,7 +329,7 @@ class OutboundConnection(Connection):
         return self.response.result()
 
 
-async def dial(
+async def dial[ConnectionT: "Connection"](
     address: Address, timeout_s: float, protocol_factory: Callable[[], ConnectionT], certificates: TlsReloader | None
 ) -> ConnectionT:
     """Open a connection, with mutual TLS if ``certificates`` is given.

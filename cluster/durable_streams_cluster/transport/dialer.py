@@ -249,7 +249,7 @@ class Dialer:
             self._mark_disconnected()
             connection.close("")
 
-    async def _dial(self) -> "_LaneConnection":
+    async def _dial(self) -> _LaneConnection:
         """Connect to the peer's address. If that is an unreachable host name, try the peer's source IP address.
 
         A restarted pod has a new IP address, but DNS caches return the old one for some time. The pod connects to this
@@ -302,7 +302,7 @@ class Dialer:
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
 
-    def _mark_connected(self, connection: "_LaneConnection") -> None:
+    def _mark_connected(self, connection: _LaneConnection) -> None:
         self._connection = connection
         self._duplicate_since_ms = None
         self.last_error = ""

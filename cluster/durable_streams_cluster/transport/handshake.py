@@ -9,7 +9,6 @@ directory.
 import re
 from collections.abc import Callable
 from enum import Enum
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -19,8 +18,6 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import parse_address
 from durable_streams_cluster.raft import StartupState
 from durable_streams_cluster.transport.send_queue import Lane
-
-HelloT = TypeVar("HelloT", bound=msgspec.Struct)
 
 NOT_JOINED = "this node has not joined a cluster yet"
 """Rejection text of a node that is still bootstrapping or joining. It is expected while a cluster starts."""
@@ -106,7 +103,7 @@ def encode_hello(hello: msgspec.Struct) -> bytes:
     return encode_msgpack(hello)
 
 
-def decode_hello(body: bytes, hello_type: type[HelloT]) -> HelloT:
+def decode_hello[HelloT: msgspec.Struct](body: bytes, hello_type: type[HelloT]) -> HelloT:
     """Decode the body of a handshake frame. Raises HandshakeError."""
     try:
         return msgspec.msgpack.decode(body, type=hello_type)

@@ -205,28 +205,28 @@ class PeerListener:
 
     # ------------------------------------------------------------------------------------------ connection callbacks
 
-    def refuse_certificate(self, connection: "_InboundConnection") -> None:
+    def refuse_certificate(self, connection: _InboundConnection) -> None:
         """Abort a connection whose certificate is not that of a node, without sending a frame."""
         rejection = HandshakeError(RejectionReason.CERTIFICATE, str(connection.certificate_error))
         connection.close(str(rejection))
         self._record_rejection(connection.host, rejection)
 
-    def on_opened(self, connection: "_InboundConnection") -> None:
+    def on_opened(self, connection: _InboundConnection) -> None:
         """Register a new connection, which may evict another one that has not sent its first frame."""
         self._connections.add(connection)
         self._unauthenticated.add(connection, connection.host, partial(self._evict, connection))
         if len(self._connections) > PEER_CONNECTIONS:
             self._unauthenticated.evict()
 
-    def _evict(self, connection: "_InboundConnection") -> None:
+    def _evict(self, connection: _InboundConnection) -> None:
         self._connections.discard(connection)
         connection.close("too many connections")
 
-    def on_first_frame(self, connection: "_InboundConnection") -> None:
+    def on_first_frame(self, connection: _InboundConnection) -> None:
         """Protect a connection from eviction after its handshake or RPC request."""
         self._unauthenticated.discard(connection)
 
-    def on_closed(self, connection: "_InboundConnection") -> None:
+    def on_closed(self, connection: _InboundConnection) -> None:
         """Unregister a closed connection."""
         self._unauthenticated.discard(connection)
         self._connections.discard(connection)
@@ -234,7 +234,7 @@ class PeerListener:
         if self._established.get(connection.key, (None, None))[1] is connection:
             del self._established[connection.key]
 
-    def handle_handshake(self, connection: "_InboundConnection", hello: bytes) -> bool:
+    def handle_handshake(self, connection: _InboundConnection, hello: bytes) -> bool:
         """Validate a handshake and return whether it succeeded. On failure, reject the connection."""
         try:
             sender, lane = validate_inbound_handshake(self.identity, self._accept, hello)
@@ -250,7 +250,7 @@ class PeerListener:
             self._on_handshake(sender)
         return True
 
-    def handle_link(self, connection: "_InboundConnection", hello: bytes) -> Callable[[bytes], None] | None:
+    def handle_link(self, connection: _InboundConnection, hello: bytes) -> Callable[[bytes], None] | None:
         """Hand a link to ``on_link`` and return the receiver of its payloads, or reject it and return None."""
         if self.on_link is None or len(self._links) >= MAX_INBOUND_LINKS:
             connection.reject("this node is starting or has one shard" if self.on_link is None else "too many links")
@@ -266,7 +266,7 @@ class PeerListener:
         self._links.add(connection)
         return on_payload
 
-    def dispatch_payload(self, connection: "_InboundConnection", payload: bytes) -> None:
+    def dispatch_payload(self, connection: _InboundConnection, payload: bytes) -> None:
         """Dispatch a payload, unless a newer connection has replaced this one."""
         sender, current = self._established.get(connection.key, (None, None))
         if sender is None or current is not connection:

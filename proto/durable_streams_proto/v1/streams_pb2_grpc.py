@@ -5,7 +5,7 @@ import warnings
 
 from durable_streams_proto.v1 import streams_pb2 as durable__streams__proto_dot_v1_dot_streams__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class StreamsStub(object):
+class StreamsStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -116,7 +116,7 @@ class StreamsStub(object):
                 _registered_method=True)
 
 
-class StreamsServicer(object):
+class StreamsServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Create(self, request, context):
@@ -359,7 +359,7 @@ def add_StreamsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Streams(object):
+class Streams:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
@@ -795,7 +795,7 @@ class Streams(object):
             _registered_method=True)
 
 
-class TokensStub(object):
+class TokensStub:
     """Manages the JWTs that the deployment accepts, from any issuer.
     """
 
@@ -812,7 +812,7 @@ class TokensStub(object):
                 _registered_method=True)
 
 
-class TokensServicer(object):
+class TokensServicer:
     """Manages the JWTs that the deployment accepts, from any issuer.
     """
 
@@ -839,7 +839,7 @@ def add_TokensServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Tokens(object):
+class Tokens:
     """Manages the JWTs that the deployment accepts, from any issuer.
     """
 

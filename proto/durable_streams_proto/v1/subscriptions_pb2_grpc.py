@@ -5,7 +5,7 @@ import warnings
 
 from durable_streams_proto.v1 import subscriptions_pb2 as durable__streams__proto_dot_v1_dot_subscriptions__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class SubscriptionsStub(object):
+class SubscriptionsStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -91,7 +91,7 @@ class SubscriptionsStub(object):
                 _registered_method=True)
 
 
-class SubscriptionsServicer(object):
+class SubscriptionsServicer:
     """Missing associated documentation comment in .proto file."""
 
     def CreateSubscription(self, request, context):
@@ -240,7 +240,7 @@ def add_SubscriptionsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Subscriptions(object):
+class Subscriptions:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -28,7 +28,7 @@ class Transport(FakeTransport):
 
     is_stalled = False
 
-    def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
+    def begin_append(self, request: AppendRequest, timeout_s: float) -> asyncio.Future[AppendResult]:
         response = super().begin_append(request, timeout_s)
         if not self.is_stalled:
             self.respond(-1, str(len(self.appends)))

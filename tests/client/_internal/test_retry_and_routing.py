@@ -48,7 +48,7 @@ ERROR_TYPES = [kind for _, kind in inspect.getmembers(errors, inspect.isclass) i
 
 
 @pytest.mark.parametrize("code", [code for code in pb.Error.Code.values() if code != pb.Error.CODE_UNSPECIFIED])
-def test_every_error_code_has_an_exception(code: "pb.Error.Code.ValueType") -> None:
+def test_every_error_code_has_an_exception(code: pb.Error.Code.ValueType) -> None:
     error = codec.decode_error(pb.Error(code=code, message="error text", field="f", offset="o"))
     assert type(error) is not DurableStreamError
     assert str(error) == "error text"

@@ -182,7 +182,7 @@ class InstantTransport(FakeTransport):
         self._maybe_fail("create")
         return CreateResult(False, request.content_type or "", "o", False, request.ttl_s, None)
 
-    def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
+    def begin_append(self, request: AppendRequest, timeout_s: float) -> asyncio.Future[AppendResult]:
         future = super().begin_append(request, timeout_s)
         if "append" in self.failures:
             future.set_exception(self.failures["append"])

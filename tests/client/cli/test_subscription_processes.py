@@ -46,7 +46,7 @@ def name(server: Server, monkeypatch: pytest.MonkeyPatch) -> str:
 def start(name: str, tmp_path: Path) -> Iterator[Start]:
     with contextlib.ExitStack() as cleanup:
 
-        def start_worker(script: str, *options: str) -> "subprocess.Popen[bytes]":
+        def start_worker(script: str, *options: str) -> subprocess.Popen[bytes]:
             command = [sys.executable, "-m", "durable_streams_client.cli", "sub", "work", name, "--max-attempts", "1"]
             worker = subprocess.Popen([*command, *options, "--", "sh", "-c", script], cwd=tmp_path, process_group=0)
             cleanup.callback(worker.wait)

@@ -33,7 +33,7 @@ def intercept_next(client: Client, method: str, interceptor: Callable[[Callable[
     transport = client.session.transport
     original = getattr(transport, method)
 
-    def intercept(*args: Any, **kwargs: Any) -> "asyncio.Future[Any]":
+    def intercept(*args: Any, **kwargs: Any) -> asyncio.Future[Any]:
         setattr(transport, method, original)
         return asyncio.ensure_future(interceptor(lambda: original(*args, **kwargs)))
 

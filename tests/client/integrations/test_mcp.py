@@ -74,7 +74,7 @@ class Connection:
 class Call:
     """A session with one running tool call, whose request ID is the same in every session."""
 
-    def __init__(self, app: Any, contexts: "asyncio.Queue[Any]", version: str) -> None:
+    def __init__(self, app: Any, contexts: asyncio.Queue[Any], version: str) -> None:
         self._app = app
         self._contexts = contexts
         self._version = version

@@ -74,7 +74,7 @@ class Cluster:
         self.client = make_client(FaultyTransport(direct.session.transport, self.faults))
 
     @classmethod
-    async def start(cls, limits: Limits | None = None) -> "Cluster":
+    async def start(cls, limits: Limits | None = None) -> Cluster:
         return cls(Client((await start_node(limits=limits)).app))
 
     def stream(self, path: str) -> Stream:

@@ -51,7 +51,7 @@ class FaultyTransport:
         method = getattr(self._transport, name)
         return partial(self._call, method) if name in ("head", "read", "renew_lease") else method
 
-    def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
+    def begin_append(self, request: AppendRequest, timeout_s: float) -> asyncio.Future[AppendResult]:
         return asyncio.ensure_future(self._append(request, timeout_s))
 
     async def _append(self, request: AppendRequest, timeout_s: float) -> AppendResult:

@@ -64,7 +64,7 @@ async def test_other_iterators_continue_after_timeout(transport: str) -> None:
                 assert await anext(interrupted) == await anext(undisturbed)
 
 
-async def count_slowly(ended: asyncio.Event) -> AsyncGenerator[int, None]:
+async def count_slowly(ended: asyncio.Event) -> AsyncGenerator[int]:
     try:
         for number in range(2):
             await asyncio.sleep(1)
@@ -119,7 +119,7 @@ class SlowTransport(FakeTransport):
     opened_reads = 0
     ended_reads = 0
 
-    async def follow(self, *_: object, **_options: object) -> AsyncGenerator[Page, None]:
+    async def follow(self, *_: object, **_options: object) -> AsyncGenerator[Page]:
         self.opened_reads += 1
         try:
             await asyncio.sleep(10)

@@ -144,7 +144,7 @@ async def test_ignores_successor_that_read_finds_before_watch(offset: str) -> No
         transport: Any = client.session.transport
         follow = transport.follow
 
-        async def follow_later(*args: Any) -> AsyncGenerator[Page, None]:
+        async def follow_later(*args: Any) -> AsyncGenerator[Page]:
             await may_read.wait()
             async with aclosing(follow(*args)) as pages:
                 async for page in pages:

@@ -34,7 +34,7 @@ async def commit_first_batch(fake: FakeTransport, producer: Producer) -> None:
     fake.appends.clear()
 
 
-async def append_all(producer: Producer, *records: Any) -> list["asyncio.Future[AppendResult]"]:
+async def append_all(producer: Producer, *records: Any) -> list[asyncio.Future[AppendResult]]:
     return [await producer.append(record) for record in records]
 
 

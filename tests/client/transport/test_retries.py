@@ -78,7 +78,7 @@ class FakeChannel:
         self._results = results
         self.targets: list[str] = []
 
-    def to(self, target: str) -> "FakeChannel":
+    def to(self, target: str) -> FakeChannel:
         self.targets.append(target)
         return self
 

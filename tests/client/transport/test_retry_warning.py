@@ -37,7 +37,7 @@ async def test_readers_of_one_client_share_rate_limit(caplog: pytest.LogCaptureF
 
 
 async def test_warns_of_prefix_that_http_server_retries(caplog: pytest.LogCaptureFixture) -> None:
-    async def send(_: bytes) -> AsyncGenerator[Event, None]:
+    async def send(_: bytes) -> AsyncGenerator[Event]:
         yield Event("error", "p", b'{"status": 503, "code": "unavailable", "message": "down", "retrying": true}')
 
     await PrefixRead("runs/", {}, ignore, send).run(START)

@@ -22,7 +22,7 @@ class Interceptor:
     def prepare(self) -> None:
         pass
 
-    def __getattr__(self, name: str) -> "Interceptor":
+    def __getattr__(self, name: str) -> Interceptor:
         return self
 
     def __call__(self, *arguments: Any, **_: Any) -> NoReturn:

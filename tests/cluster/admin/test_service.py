@@ -27,7 +27,7 @@ class FakeEndpoint:
     wait_reason = ""
 
     def __init__(
-        self, *peer_responses: BootstrapInfo | ConnectionError, result: "MemberChangeResponse.Result.ValueType"
+        self, *peer_responses: BootstrapInfo | ConnectionError, result: MemberChangeResponse.Result.ValueType
     ) -> None:
         self.rpc = self
         self.peer_responses = list(peer_responses)
@@ -83,7 +83,7 @@ def test_add_succeeds_if_notification_fails() -> None:
 @pytest.mark.parametrize(
     "result", [MemberChangeResponse.REJECTED, MemberChangeResponse.NO_LEADER, MemberChangeResponse.UNKNOWN]
 )
-def test_does_not_notify_node_if_add_fails(result: "MemberChangeResponse.Result.ValueType") -> None:
+def test_does_not_notify_node_if_add_fails(result: MemberChangeResponse.Result.ValueType) -> None:
     endpoint = FakeEndpoint(BootstrapInfo(N4.node, 4), result=result)
     assert change_membership(endpoint).result == result
     assert len(endpoint.sent) == 1

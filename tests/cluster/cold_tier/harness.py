@@ -183,7 +183,7 @@ class ColdNode:
                 return b"".join(parts)
             start = page.next
 
-    async def copy(self, **options: object) -> "ColdNode":
+    async def copy(self, **options: object) -> ColdNode:
         """Start a node with empty caches on a copy of this node's store, and with the same bucket."""
         kv = StallingKv()
         batch = WriteBatch()

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from grpc.aio import AioRpcError, Metadata
@@ -36,8 +36,6 @@ from tests.cluster.grpc_api.harness import handlers_for, join
 from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import World
 
-T = TypeVar("T")
-
 
 def to_rpc_error(error: pb.Error) -> AioRpcError:
     """Return the gRPC exception that a client receives for this error."""
@@ -52,7 +50,7 @@ def connection_reset() -> AioRpcError:
 class FakeCall:
     """An open streaming call, which delivers the node's messages until it ends or is aborted."""
 
-    def __init__(self, node: "FakeStub", name: str, run: Callable[["FakeCall"], Coroutine[Any, Any, None]]) -> None:
+    def __init__(self, node: FakeStub, name: str, run: Callable[[FakeCall], Coroutine[Any, Any, None]]) -> None:
         self._node = node
         self.name = name
         self._responses: asyncio.Queue[Any] = asyncio.Queue()
@@ -60,7 +58,7 @@ class FakeCall:
         self._task = asyncio.ensure_future(self._run(run))
         node.open_calls.append(self)
 
-    async def _run(self, run: Callable[["FakeCall"], Coroutine[Any, Any, None]]) -> None:
+    async def _run(self, run: Callable[[FakeCall], Coroutine[Any, Any, None]]) -> None:
         try:
             await self._node.run_handler(run(self))
         except AioRpcError as error:
@@ -117,7 +115,7 @@ class FakeCall:
 class FakeLinkCall(FakeCall):
     """An open Link call."""
 
-    def __init__(self, node: "FakeStub") -> None:
+    def __init__(self, node: FakeStub) -> None:
         self._deployment: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         super().__init__(
             node, "Link", lambda _: node.handlers.link(ANONYMOUS, 0, self._accept, self.receive, self.send)
@@ -139,7 +137,7 @@ class FakeLinkCall(FakeCall):
             raise
 
 
-def _accept_observed(node: "FakeStub", accept: Callable[..., ServerLink], *arguments: Any) -> ServerLink:
+def _accept_observed(node: FakeStub, accept: Callable[..., ServerLink], *arguments: Any) -> ServerLink:
     """Accept a link whose requests the stub counts and delays, as it does with calls of the same name."""
     link = accept(*arguments)
     execute = link._requests._execute
@@ -184,7 +182,7 @@ class FakeStub:
         if not self.is_reachable:
             raise connection_reset()
 
-    async def run_handler(self, call: Awaitable[T]) -> T:
+    async def run_handler[T](self, call: Awaitable[T]) -> T:
         """Await a handler and convert its exceptions to gRPC errors, like ``RpcRunner.run``."""
         try:
             return await call
@@ -196,7 +194,7 @@ class FakeStub:
         for call in tuple(self.open_calls):
             call.abort()
 
-    async def _unary(self, name: str, call: Callable[[], Awaitable[T]]) -> T:
+    async def _unary[T](self, name: str, call: Callable[[], Awaitable[T]]) -> T:
         self.call_counts[name] += 1
         await asyncio.sleep(self.method_delays.get(name, 0))
         await self.transmit()

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 import pytest
 
@@ -18,7 +18,6 @@ from tests.support.virtual_time_node import World, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
-T = TypeVar("T")
 SCRIPTS = scripts(test_protocol_scripts.__file__, "*.http.txt")
 
 
@@ -36,7 +35,7 @@ async def start_gateway_world(limits: Limits) -> GatewayWorld:
     return world
 
 
-async def run_on_node_and_gateway(script: Callable[[World], Awaitable[T]]) -> tuple[T, T]:
+async def run_on_node_and_gateway[T](script: Callable[[World], Awaitable[T]]) -> tuple[T, T]:
     """Run a script against a node and against a gateway, and return both results."""
     world = await start_gateway_world(Limits())
     try:

@@ -36,7 +36,7 @@ def batch(seq: int) -> Append:
     return Append("s", TEXT, b"x", False, None, Producer("p", 0, seq))
 
 
-async def withhold_reply(gateway: GatewayFixture, write: Awaitable[object]) -> "asyncio.Future[object]":
+async def withhold_reply(gateway: GatewayFixture, write: Awaitable[object]) -> asyncio.Future[object]:
     """Let the node apply a write, and return its future. ``lose_reply`` then breaks the connection."""
     submit = gateway.world.streams.submit
 
@@ -50,7 +50,7 @@ async def withhold_reply(gateway: GatewayFixture, write: Awaitable[object]) -> "
     return future
 
 
-async def lose_reply(gateway: GatewayFixture, future: "asyncio.Future[object]") -> Any:
+async def lose_reply(gateway: GatewayFixture, future: asyncio.Future[object]) -> Any:
     """Break the connection, and return the result that the gateway then obtains."""
     assert not future.done()
     gateway.node.method_delays.clear()

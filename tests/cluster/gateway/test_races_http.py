@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 class HttpReader:
     """An HTTP client that reads the stream from its start until it is closed or deleted."""
 
-    def __init__(self, race: "HttpRace") -> None:
+    def __init__(self, race: HttpRace) -> None:
         self.race = race
         self.data = b""
         self.deletes = race.deletes

@@ -43,7 +43,7 @@ class Targets:
         self._reports = reports
         await asyncio.sleep(2)
 
-    async def _watch(self, target: str) -> AsyncGenerator[pb.TopologyResponse, None]:
+    async def _watch(self, target: str) -> AsyncGenerator[pb.TopologyResponse]:
         if (report := self._reports.get(target)) is not None:
             while self._reports.get(target) == report:
                 yield report

@@ -22,7 +22,7 @@ from tests.support.virtual_time_node import append, content, create, settle
 pytestmark = pytest.mark.loop("virtual")
 
 
-def start_read(gateway: GatewayFixture, offset: Offset | OffsetSentinel = OffsetSentinel.START) -> "asyncio.Task[Any]":
+def start_read(gateway: GatewayFixture, offset: Offset | OffsetSentinel = OffsetSentinel.START) -> asyncio.Task[Any]:
     return asyncio.ensure_future(gateway.streams.read("s", offset))
 
 

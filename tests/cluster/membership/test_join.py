@@ -74,7 +74,7 @@ class FakeNetwork:
                 ]
                 assert (info.initial_members, info.bootstrapped) in on_disk, f"{info} was sent before it was persisted"
 
-    def _node_at(self, address: str) -> "Node":
+    def _node_at(self, address: str) -> Node:
         if address not in self.nodes:
             raise ConnectionError(f"{address}: connection refused")
         return self.nodes[address]
@@ -101,7 +101,7 @@ class Node:
         self.crash_at_write = 0
         """The number of the write (from 1) at which the process crashes before storing anything. 0 means never."""
 
-    def start(self) -> "Node":
+    def start(self) -> Node:
         self.joiner = ClusterJoiner(stored_identity=self.disk, persist=self._persist, rpc=self.net)
         self.net.nodes[self.address] = self
         self.running = asyncio.create_task(self.joiner.run(self.address, self.initial, self.join))

@@ -38,7 +38,7 @@ class DiskImage:
         self.first = Index(1)
         self.last = Index(0)
 
-    def copy(self) -> "DiskImage":
+    def copy(self) -> DiskImage:
         clone = copy(self)
         clone.entries = dict(self.entries)
         return clone

@@ -139,7 +139,7 @@ class Node:
             elif not effects.has_more:
                 return
 
-    def boot(self) -> "Node":
+    def boot(self) -> Node:
         self.replica.tick()
         self.settle()
         assert self.replica.is_active_leader

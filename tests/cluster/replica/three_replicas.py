@@ -91,7 +91,7 @@ class ReplicaCluster:
                 node.replica.tick([NodeId(name) for name in transferring])
             self.settle()
 
-    def boot(self) -> "ReplicaCluster":
+    def boot(self) -> ReplicaCluster:
         self.tick(60)
         assert self.leader
         return self

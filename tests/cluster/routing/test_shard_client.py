@@ -354,7 +354,7 @@ async def test_slow_repeated_read_does_not_delay_other_responses_after_the_backl
             read_paths.append(path)
             return await read(path, *args, **kwargs)
 
-        async def chunks(count: int) -> AsyncGenerator[bytes, None]:
+        async def chunks(count: int) -> AsyncGenerator[bytes]:
             yield bytes(count)
 
         for path in ("first", "stalled", "other"):
@@ -453,7 +453,7 @@ async def test_streaming_call_has_backpressure_and_survives_a_leader_change(endi
         produced = []
         finished = asyncio.Event()
 
-        async def chunks(count: int) -> AsyncGenerator[bytes, None]:
+        async def chunks(count: int) -> AsyncGenerator[bytes]:
             try:
                 for number in range(count):
                     produced.append(number)

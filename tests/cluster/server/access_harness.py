@@ -103,11 +103,11 @@ class Deployment:
     def set_policy(self, text: str) -> None:
         self.authenticator.set_policy(parse(text))
 
-    def new_tenant(self, server: str, prefix: str = "t") -> "Tenant":
+    def new_tenant(self, server: str, prefix: str = "t") -> Tenant:
         endpoint = Endpoint(self.urls[server], self.http, self.channels[server], self.upstream_url)
         return Tenant(endpoint, f"{prefix}{next(self._tenant_ids)}")
 
-    async def rate_limiter(self, tenant: "Tenant") -> RateLimiter:
+    async def rate_limiter(self, tenant: Tenant) -> RateLimiter:
         limiter = (await self.authenticator.authenticate(Credentials(tenant.token))).rate_limiter
         assert limiter is not None
         return limiter

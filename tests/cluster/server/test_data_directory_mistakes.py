@@ -62,7 +62,7 @@ class Node:
         with pytest.raises(ConfigError, match=message):
             await self.running
 
-    def copy(self, path: Path, **settings: str) -> "Node":
+    def copy(self, path: Path, **settings: str) -> Node:
         """Return a node on other ports with a copy of this stopped node's directory."""
         shutil.copytree(self.path, path, ignore=shutil.ignore_patterns("ballast"))
         return Node(path, **(self.settings | settings))

@@ -194,7 +194,7 @@ async def test_service_answers_as_without_a_bucket(monkeypatch: pytest.MonkeyPat
     offsets: list[Offset] = []
     times_ms = [0]
 
-    async def outcome_of(request: "asyncio.Future[object]") -> object:
+    async def outcome_of(request: asyncio.Future[object]) -> object:
         try:
             result = await request
         except BadRequest as error:

@@ -308,7 +308,7 @@ async def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
                 try:
                     async with asyncio.timeout(20):
                         return await family.streams(1).submit(command)
-                except (ClusterError, TimeoutError):
+                except ClusterError, TimeoutError:
                     await asyncio.sleep(1)
 
         crash_after_step(0)

@@ -4,7 +4,7 @@ import asyncio
 import dataclasses
 import json
 from random import Random
-from typing import Any, ParamSpec
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -45,7 +45,6 @@ from tests.support.virtual_time_node import CONFIG, append, create, settle, simu
 
 pytestmark = pytest.mark.loop("virtual")
 
-P = ParamSpec("P")
 
 JSON = "application/json"
 SHARDS = 3

@@ -156,7 +156,7 @@ async def test_pacer_limits_work_only_under_traffic(traffic: str, share: float) 
     metrics.monotonic_ns = lambda: round((loop.time() - started_s + work_s) * 1e9)
     pacer = Pacer(metrics)
 
-    def work() -> Generator[None, None, None]:
+    def work() -> Generator[None]:
         nonlocal work_s
         for _ in range(200):
             work_s += 0.001

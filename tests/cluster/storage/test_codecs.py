@@ -347,7 +347,7 @@ def test_mutated_bytes_decode_or_raise_storage_error(name: str, data: st.DataObj
     )
     try:
         decoded = decode(corrupt)
-    except (CorruptData, NewerBuildRequired):
+    except CorruptData, NewerBuildRequired:
         return
     assert name not in {"entry", "hard state"} or decoded == value
 
@@ -357,7 +357,7 @@ def test_random_bytes_decode_or_raise_storage_error(name: str, noise: bytes, wit
     _, _, decode = STORED[name]
     try:
         decode(bytes([codecs.FORMAT]) + noise if with_format else noise)
-    except (CorruptData, NewerBuildRequired):
+    except CorruptData, NewerBuildRequired:
         return
 
 

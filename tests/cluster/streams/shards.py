@@ -67,7 +67,7 @@ class Shard(Machine):
         intent = self.view.intent(pin.fork_path)
         return pin.fork_ref in self.metas() or (intent is not None and intent.pin.fork_ref == pin.fork_ref)
 
-    def checkpoint(self) -> "Shard":
+    def checkpoint(self) -> Shard:
         self.end_step()
         copy = Shard()
         batch = WriteBatch()

@@ -41,7 +41,7 @@ class Model:
     head: int = 0
     closed: bool = False
     deleted: bool = False
-    source: "Model | None" = None
+    source: Model | None = None
     forks: int = 0
     compacted: list[tuple[int, bytes]] = field(default_factory=list)
     """The end position and body of each record that survived compaction."""

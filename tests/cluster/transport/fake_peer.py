@@ -54,7 +54,7 @@ class FakePeer:
         _, writer = await self._stream(lane)
         writer.write(frame)
 
-    def _stream(self, lane: Lane) -> "asyncio.Future[Stream]":
+    def _stream(self, lane: Lane) -> asyncio.Future[Stream]:
         return self._streams.setdefault(lane, asyncio.get_running_loop().create_future())
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

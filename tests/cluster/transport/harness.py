@@ -128,13 +128,13 @@ class Node:
     def dialers(self, peer: NodeId) -> dict[Lane, Dialer]:
         return {lane: self.transport._dialers[peer, lane] for lane in Lane}
 
-    def send(self, to: "Node", payload: bytes, lane: Lane = Lane.RAFT) -> bool:
+    def send(self, to: Node, payload: bytes, lane: Lane = Lane.RAFT) -> bool:
         return self.transport.send(to.id, payload, lane)
 
-    def dial(self, other: "Node") -> None:
+    def dial(self, other: Node) -> None:
         self.transport.update_address(other.id, other.address)
 
-    def join_cluster(self, *others: "Node", cluster: str = "c1") -> None:
+    def join_cluster(self, *others: Node, cluster: str = "c1") -> None:
         """Join a cluster with ``others`` and advertise this node's address."""
         identity = PeerIdentity(cluster, self.id, self.identity.instance_id, str(self.address))
         self.transport.join_cluster(identity, {other.id: other.address for other in others})
@@ -142,7 +142,7 @@ class Node:
     def error(self, other: str, lane: Lane = Lane.RAFT) -> str:
         return self.dialers(NodeId(other))[lane].last_error
 
-    def is_connected(self, other: "Node") -> bool:
+    def is_connected(self, other: Node) -> bool:
         return all(lane.is_connected for lane in self.dialers(other.id).values())
 
     async def until(self, condition: Callable[[], bool]) -> None:

@@ -10,7 +10,6 @@ rounds, so ROUNDS must be 0 on a node with peers. The values are patched because
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from durable_streams_client.cli.main import main
 from durable_streams_cluster.api.interface import OffsetSentinel
@@ -20,8 +19,6 @@ from durable_streams_cluster.service import background, local
 from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.streams import packing
 from durable_streams_cluster.streams.objects import ColdExtent
-
-T = TypeVar("T")
 
 
 class SignallingOffloader(Offloader):
@@ -45,7 +42,7 @@ class EvictingReader(ColdReader):
         self._max_bytes = max_bytes
 
 
-def await_rounds_before(method: Callable[..., Awaitable[T]], rounds: int) -> Callable[..., Awaitable[T]]:
+def await_rounds_before[T](method: Callable[..., Awaitable[T]], rounds: int) -> Callable[..., Awaitable[T]]:
     """Return a version of a method that first waits for the end of ``rounds`` rounds of the offloader."""
 
     async def call(*args: object, **kwargs: object) -> T:

@@ -1,7 +1,5 @@
 """Fixtures of the console's tests. The clusters and the browser are shared; each test has its own browser profile."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The servers that the console's tests run against, and the browser tab that they drive."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers for the tests of the stream list and the stream page."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

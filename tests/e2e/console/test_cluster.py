@@ -1,7 +1,5 @@
 """The cluster view: members, charts, leadership transfer and failures."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Any
 

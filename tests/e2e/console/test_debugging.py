@@ -1,7 +1,5 @@
 """Times and offsets, AI responses, long paths, small screens and the banner for cluster problems."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Statuses whose source is gone, and dialogs whose request gets no response."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

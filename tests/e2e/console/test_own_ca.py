@@ -1,7 +1,5 @@
 """Copied code against a node with the files of ``durable-streams secure``."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

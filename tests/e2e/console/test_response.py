@@ -1,7 +1,5 @@
 """The Response view, which must show the whole text or say what is missing."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """The console on a deployment with two shards and authentication."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

@@ -1,7 +1,5 @@
 """The details and actions of the console's stream page."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The stream list of the console, including its empty state and restricted tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The subscriptions view: backlog, lease holder and last error."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """The message viewer of the stream page: live tail, history, formats and the state table."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterable

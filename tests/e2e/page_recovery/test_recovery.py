@@ -45,7 +45,7 @@ class Proxy:
         self._dead_writers: set[asyncio.StreamWriter] = set()
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator["Proxy"]:
+    async def running(self) -> AsyncIterator[Proxy]:
         tasks: list[asyncio.Task[None]] = []
 
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -151,7 +151,7 @@ class Pipeline:
         """Return the current records of the control stream by key."""
         try:
             events = self.client.stream(f"{self.stream.path}/-/sync").read_all().json()
-        except (StreamNotFoundError, RetentionGoneError):
+        except StreamNotFoundError, RetentionGoneError:
             return {}
         records = {event["key"]: event.get("value") for event in events if "key" in event}
         return {key: value for key, value in records.items() if value is not None}

@@ -77,7 +77,7 @@ class Acknowledged:
     kept_forks: set[str] = field(default_factory=set)
     deleted: set[str] = field(default_factory=set)
 
-    def copy(self) -> "Acknowledged":
+    def copy(self) -> Acknowledged:
         return Acknowledged(self.appends.copy(), self.kept_forks.copy(), self.deleted.copy())
 
 

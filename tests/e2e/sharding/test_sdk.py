@@ -160,7 +160,7 @@ class Workload:
             await self._progress.wait_for(lambda: self._received >= goal)
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator["Workload"]:
+    async def running(self) -> AsyncIterator[Workload]:
         async with asyncio.TaskGroup() as tasks:
             produced = tasks.create_task(self._produce())
             tasks.create_task(self._consume())

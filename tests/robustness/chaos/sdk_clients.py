@@ -87,7 +87,7 @@ class SdkPlainWriter(SdkClient):
                 self._record_ack(op, await stream.append(op.body))
             except OutcomeUnknownError:
                 self.monitor.failures[f"outcome unknown ({self.name})"] += 1
-            except (UnavailableError, OverloadedError):
+            except UnavailableError, OverloadedError:
                 self.monitor.failures[f"unavailable ({self.name})"] += 1
                 op.outcome = "rejected"
                 op.reason = "unavailable"

@@ -72,7 +72,7 @@ class LossStats:
     """Number of WAL files created, excluding the first one of each start."""
     syncs: int = 0
 
-    def add(self, other: "LossStats") -> None:
+    def add(self, other: LossStats) -> None:
         for field in dataclasses.fields(self):
             setattr(self, field.name, getattr(self, field.name) + getattr(other, field.name))
 
@@ -212,7 +212,7 @@ def choose_content(file: File, rng: random.Random, loss: LossStats, weights: Map
         content = _mix_pages(file, mode, rng)
     written = sum(change.result for change in unsynced if change.kind is CallKind.WRITE)
     surviving = sum(
-        sum(map(operator.eq, content[change.offset : change.offset + change.result], change.new))
+        sum(map(operator.eq, content[change.offset : change.offset + change.result], change.new, strict=False))
         for change in unsynced
         if change.kind is CallKind.WRITE
     )

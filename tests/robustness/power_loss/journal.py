@@ -103,7 +103,7 @@ class Snapshot:
     """The length and checksum of each file, by inode number."""
 
     @classmethod
-    def take(cls, root: Path) -> "Snapshot":
+    def take(cls, root: Path) -> Snapshot:
         """Capture the current state of ``root``. No process may be modifying it."""
         names = list_entries(root)
         files = {inode: root / name for name, inode in names.items() if inode != DIRECTORY}
@@ -259,7 +259,7 @@ class DiskModel:
         self._check_entries()
         self._check_files(changes, graveyard)
 
-    def at(self, position: int) -> "DiskModel":
+    def at(self, position: int) -> DiskModel:
         """Return the model at an earlier journal position. Only fsyncs that had completed by then count."""
         earlier = copy.copy(self)
         earlier.entry_changes = []

@@ -116,7 +116,7 @@ def send_raw(target: Target, listener: str, request: bytes, context: ssl.SSLCont
         with target.connect(listener, context) as connection:
             connection.sendall(request)
             response = connection.recv(1000)
-    except (ssl.SSLError, ConnectionError, BrokenPipeError):
+    except ssl.SSLError, ConnectionError, BrokenPipeError:
         return "connection rejected"
     # A TLS alert or EOF is a rejection. Anything else counts as a response, even gRPC's HTTP/2 preface.
     return "connection rejected" if not response or response[:1] == b"\x15" else f"responded: {response!r}"
@@ -137,9 +137,9 @@ def huge_chunked_body(target: Target) -> str:
                 connection.settimeout(0.0)
                 try:
                     return f"{connection.recv(100).split(b' ')[1].decode()} after the limit is exceeded"
-                except (BlockingIOError, ssl.SSLWantReadError):
+                except BlockingIOError, ssl.SSLWantReadError:
                     connection.settimeout(30)
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             return "disconnected"
     return "accepted"
 
@@ -154,7 +154,7 @@ def huge_header(target: Target) -> str:
             connection.sendall(b"GET / HTTP/1.1\r\nx: " + 10_000_000 * b"x")
         try:
             return connection.recv(100).split(b"\r\n")[0].decode()
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             return "disconnected"
 
 

@@ -55,7 +55,7 @@ class Target:
         return token
 
     @contextlib.contextmanager
-    def running(self) -> Iterator["Target"]:
+    def running(self) -> Iterator[Target]:
         with running(self.server):
             owner = self.mint(all="*")
             self.request("PUT", f"/v1/stream/{PRIVATE_STREAM}", owner, CONTENT)
@@ -106,7 +106,7 @@ def summarize_response(status: int, body: bytes) -> str:
     """Return a one-line summary of a response."""
     try:
         error = json.loads(body)["error"]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         text = body.decode(errors="replace").strip()
         return f"{status}: {text}" if text else str(status)
     return f"{status} {error['code']}: {error['message']}"

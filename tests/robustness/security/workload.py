@@ -384,5 +384,5 @@ async def run_workload(access: Access, seed: int, duration_s: float) -> Report:
                 while loop.time() < deadline_s:
                     await client.step()
 
-    await asyncio.gather(*map(run_client, range(4), (JSON, BINARY) * 2))
+    await asyncio.gather(*map(run_client, range(4), (JSON, BINARY) * 2, strict=True))
     return report

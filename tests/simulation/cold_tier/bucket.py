@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from durable_streams_cluster.cold_tier.ownership import DELETING_FILE
 from durable_streams_cluster.common.errors import Unavailable
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from tests.simulation.node import NodeProcess
     from tests.simulation.world import World
 
-T = TypeVar("T")
 
 MAX_LATE_S = 6.0
 """The longest time after which a failed request can still take effect."""
@@ -33,7 +32,7 @@ class SimObjectStore:
         cache_bytes: The size of each node's cache of downloaded blocks.
     """
 
-    def __init__(self, world: "World", random: Random) -> None:
+    def __init__(self, world: World, random: Random) -> None:
         """Create an empty store without faults. It reports violations and coverage to ``world``."""
         self.world = world
         self.random = random
@@ -61,7 +60,7 @@ class SimObjectStore:
         self.failure_rate = self.corruption_rate = 0.0
         self.is_down = False
 
-    def copy_uploads(self) -> "SimObjectStore":
+    def copy_uploads(self) -> SimObjectStore:
         """Return another store with every object that was ever uploaded, which includes those of any backup."""
         store = SimObjectStore(self.world, self.random)
         store.objects = dict(self.uploads)
@@ -99,7 +98,7 @@ class SimBucket:
         damaged_paths: The objects of which this process has received corrupt or truncated content.
     """
 
-    def __init__(self, store: SimObjectStore, process: "NodeProcess", observer: "ColdObserver") -> None:
+    def __init__(self, store: SimObjectStore, process: NodeProcess, observer: ColdObserver) -> None:
         self._store = store
         self._process = process
         self._observer = observer
@@ -147,7 +146,7 @@ class SimBucket:
                 self._observer.check_deletion(path, self._process.driver.group.cluster_time_ms())
         await self._request(f"delete {path}", remove)
 
-    async def _request(self, description: str, execute: Callable[[bool], T]) -> T:
+    async def _request[T](self, description: str, execute: Callable[[bool], T]) -> T:
         """Send a request. The store calls ``execute``, with True if the caller gets an error instead of the result."""
         store = self._store
         random = self._random

@@ -36,7 +36,7 @@ SWEEP_TIMEOUT_S = 120.0
 class ColdWorkload(PackingWorkload):
     """The packing workload for a cluster that has a bucket."""
 
-    def __init__(self, world: "World", number: int, random: Random, store: SimObjectStore) -> None:
+    def __init__(self, world: World, number: int, random: Random, store: SimObjectStore) -> None:
         super().__init__(world, number, random)
         self._store = store
         self._upload_rate = random.choice((0.05, 0.3))

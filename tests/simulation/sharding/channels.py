@@ -28,7 +28,7 @@ RETRANSMIT_S = (0.02, 0.2)
 class SimChannel:
     """One end of a connection."""
 
-    def __init__(self, process: "ShardProcess", peer: "ShardProcess", random: Random) -> None:
+    def __init__(self, process: ShardProcess, peer: ShardProcess, random: Random) -> None:
         self._process = process
         self._random = random
         self._loop = process.node.world.loop
@@ -126,7 +126,7 @@ def _written_paths(frame: bytes) -> list[str]:
     return [message.command.path for message in messages if isinstance(message, Write)]
 
 
-async def dial(process: "ShardProcess", shard: int, deployment_id: Callable[[], str], address: str) -> Channel:
+async def dial(process: ShardProcess, shard: int, deployment_id: Callable[[], str], address: str) -> Channel:
     """Connect to a member of ``shard``, with the checks of ``routing.peer_link``. Raises ConnectionError."""
     node = process.node
     network = process.node.world.network

@@ -60,7 +60,7 @@ class Deployment(World):
         self.last_late_arrival_s = max(self.last_late_arrival_s, self.loop.now_s + delay_s)
         return delay_s
 
-    def pause_after(self, step: ForkStep) -> "asyncio.Future[NodeProcess]":
+    def pause_after(self, step: ForkStep) -> asyncio.Future[NodeProcess]:
         """Pause the next process that takes ``step``, and return the future of that process.
 
         The caller must kill or resume it. Cancelling the future, or calling this again for the same step, disarms it.

@@ -40,7 +40,7 @@ class SimDirectoryCache:
 class ShardProcess(NodeProcess):
     """A node's process with a router, and with links to and from the other shards."""
 
-    def __init__(self, node: Node, deployment: "Deployment") -> None:
+    def __init__(self, node: Node, deployment: Deployment) -> None:
         self.deployment = deployment
         super().__init__(node)
         self.channels: dict[SimChannel, None] = {}

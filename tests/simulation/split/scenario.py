@@ -97,7 +97,7 @@ class Scenario:
         self._bucket.modified_prefixes.clear()
         parents: Sequence[KvView] = deployment.stores
         if self._installs_snapshot:
-            parents = list(map(install_snapshot, deployment.snapshots(), stale_snapshots))
+            parents = list(map(install_snapshot, deployment.snapshots(), stale_snapshots, strict=False))
             self.coverage["installed snapshot"] += 1
         return split_stores(parents, shard_count, self._random)
 

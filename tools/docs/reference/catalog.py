@@ -1,12 +1,9 @@
 """The record of where a page describes each item, so that later sections can link to it instead of repeating it."""
 
 from collections.abc import Hashable, Iterable
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
 
 
-class Catalog(Generic[T]):
+class Catalog[T: Hashable]:
     """The items that a page has described so far, each with a link to its section."""
 
     def __init__(self) -> None:

@@ -5,7 +5,7 @@ See docs/design/cross-shard.md#backup-holds for the protocol and the reason why 
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from durable_streams_client.errors import AdminError
 
@@ -15,11 +15,8 @@ RETRY_INTERVAL_S = 2.0
 
 _CHECK_SHARDS_HINT = "Next step: if a shard is unavailable, find the cause with durable-streams admin status"
 
-C = TypeVar("C")
-T = TypeVar("T")
 
-
-class ShardOperations(Protocol[C]):
+class ShardOperations[C](Protocol):
     """The operations of a backup on one shard. Each ends in bounded time, and raises ``AdminError`` if it fails."""
 
     async def hold(self, shard: int, hold_id: str) -> int:
@@ -39,7 +36,7 @@ class ShardOperations(Protocol[C]):
         ...
 
 
-class CheckpointCoordinator(Generic[C]):
+class CheckpointCoordinator[C]:
     """The coordinator of one backup's checkpoints. It may stop at any point, because leaders expire its holds."""
 
     def __init__(self, operations: ShardOperations[C], shard_count: int, backup_id: str) -> None:
@@ -88,7 +85,7 @@ class CheckpointCoordinator(Generic[C]):
         checkpoints = [result for result in results if not isinstance(result, AdminError)]
         return checkpoints, _describe_failures(results) or _describe_failures(releases) or _describe_lapses(releases)
 
-    async def _on_all_shards(self, operation: Callable[[int], Awaitable[T]]) -> list[T | AdminError]:
+    async def _on_all_shards[T](self, operation: Callable[[int], Awaitable[T]]) -> list[T | AdminError]:
         async def run(shard: int) -> T | AdminError:
             try:
                 return await operation(shard)

@@ -442,7 +442,7 @@ async def _check_file(
     return ""
 
 
-def compute_sha256(content: "ObjectReader | IO[bytes]", on_progress: Callable[[int], None]) -> str:
+def compute_sha256(content: ObjectReader | IO[bytes], on_progress: Callable[[int], None]) -> str:
     """Read ``content`` to its end and return the hexadecimal SHA-256. ``on_progress`` receives each chunk's size."""
     digest = hashlib.sha256()
     while chunk := content.read(CHUNK_BYTES):

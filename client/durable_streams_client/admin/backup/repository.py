@@ -43,7 +43,7 @@ class Repository(Protocol):
         """Return the sorted names of the objects in ``folder``, relative to it."""
         ...
 
-    def open(self, name: str) -> "ObjectReader":
+    def open(self, name: str) -> ObjectReader:
         """Open an object for reading. Use the result as a context manager.
 
         Raises:

@@ -375,7 +375,7 @@ class AiSdkChats(ChatBackend):
         job = AnswerJob(chat_id=chat_id, question_id=question_id, tenant=tenant, user=user)
         try:
             return await self._complete_answer(chat, job, Hooks(generate, on_finish=on_finish))
-        except (StreamNotFoundError, RetentionGoneError):
+        except StreamNotFoundError, RetentionGoneError:
             # The stream of an old response is deleted even though its chat remains.
             log = await self._read_log(chat)
             if log.transcript.find(question_id) is not None:
@@ -614,7 +614,7 @@ class AiSdkChats(ChatBackend):
         hooks: Hooks[AiSdkFinishContext],
         origin: Origin,
         recovery: AnswerRecovery | None = None,
-    ) -> tuple[Message, "asyncio.Task[None]"]:
+    ) -> tuple[Message, asyncio.Task[None]]:
         """Store a request. Return the message that its response extends, and the task that writes the response.
 
         With ``recovery``, the response leaves a job.
@@ -719,12 +719,12 @@ async def _wait_for_answer(chat: Chat, message: Message) -> Completion:
     return Completion(answer["metadata"]["responseStatus"], answer)
 
 
-async def _iterate(chunks: Sequence[Chunk]) -> AsyncGenerator[Chunk, None]:
+async def _iterate(chunks: Sequence[Chunk]) -> AsyncGenerator[Chunk]:
     for chunk in chunks:
         yield chunk
 
 
-def _renew_while_writing(log: ChatLog, ttl_s: int, writing: "asyncio.Task[None]") -> None:
+def _renew_while_writing(log: ChatLog, ttl_s: int, writing: asyncio.Task[None]) -> None:
     """Keep a chat from expiring during a response. Until that ends, neither its writer nor a page uses the log."""
     retained = [log.chat.child(response_id) for response_id in log.transcript.retained_ids]
     keep_alive = KeepAlive(log.chat.stream, ttl_s, dependencies=retained)

@@ -143,7 +143,7 @@ class UIMessageBuilder:
             for chunk in (*self._prerequisites(stored), stored):
                 try:
                     self._apply(chunk)
-                except (LookupError, TypeError):
+                except LookupError, TypeError:
                     log.warning("skipping a malformed %.80r chunk of message %r", chunk.get("type"), self.message["id"])
                     continue
                 applied.append(chunk)

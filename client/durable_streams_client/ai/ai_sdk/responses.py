@@ -88,7 +88,7 @@ async def stop_response(writer: ResponseWriter, chat: Chat, response_id: str) ->
         with contextlib.suppress(StreamClosedError, StreamNotFoundError, LeaseExpiredError):
             try:
                 await response.append(encode_chunks(end_chunks(ABORT_CHUNK)), close=True, timeout_s=timeout_s)
-            except (OverloadedError, QuotaExceededError, StreamFullError):
+            except OverloadedError, QuotaExceededError, StreamFullError:
                 # A stop must work even if nothing more can be stored.
                 await response.close()
             else:
@@ -116,7 +116,7 @@ async def follow_response(
     message: Message,
     replay: Sequence[Chunk] = (),
     wait_for_access_end: Callable[[], Awaitable[None]] = asyncio.Future,
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield ``replay`` and then a response that extends ``message``, as server-sent events.
 
     If ``wait_for_access_end`` returns first, the events end with an error. By default, it never returns.
@@ -160,7 +160,7 @@ async def _wait_for_any(*futures: asyncio.Future[Any], timeout_s: float) -> bool
 class EventStreamResponse(StreamingResponse):
     """An SSE response that closes its generator. Starlette leaves that to the garbage collector after a disconnect."""
 
-    def __init__(self, meter: RequestMeter, events: AsyncGenerator[bytes, None]) -> None:
+    def __init__(self, meter: RequestMeter, events: AsyncGenerator[bytes]) -> None:
         super().__init__(events, 200, SSE_HEADERS, "text/event-stream")
         self._meter = meter
         self._events = events

@@ -11,7 +11,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from durable_streams_client.ai.chats.chunks import Chunk, ResponseSource, iter_chunks
 from durable_streams_client.ai.chats.remote_calls import REMOTE_CALLS, RemoteCall
@@ -51,7 +51,6 @@ DEFAULT_ERROR_TEXT = "The answer was interrupted."
 """The default error text for readers. It is generic because an exception can contain secrets."""
 SHUTDOWN_MESSAGE = "a shutdown interrupted the response"
 
-T = TypeVar("T")
 OpenSource = Callable[[], ResponseSource]
 """A function that returns the chunks of a response. If it raises an exception, the response fails."""
 
@@ -61,7 +60,7 @@ def format_default_error(error: Exception) -> str:
     return str(error) if isinstance(error, UnsupportedPartError) else DEFAULT_ERROR_TEXT
 
 
-async def resolve(result: T | Awaitable[T]) -> T:
+async def resolve[T](result: T | Awaitable[T]) -> T:
     """Return the result of a callback that may be asynchronous."""
     if inspect.isawaitable(result):
         return cast("T", await result)
@@ -143,7 +142,7 @@ class ResponseWriter:
             if pending:
                 return
 
-    def run_in_background(self, work: Coroutine[Any, Any, T], name: str) -> "asyncio.Task[T]":
+    def run_in_background[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         """Start a task for which a shutdown waits."""
         task = asyncio.create_task(work, name=name)
         self._tasks.add(task)
@@ -169,7 +168,7 @@ class ResponseWriter:
         open_source: OpenSource,
         sink: ResponseSink,
         finalize: Callable[[], Awaitable[None]] | None = None,
-    ) -> "asyncio.Task[None]":
+    ) -> asyncio.Task[None]:
         """Start a task that writes a response to the stream at ``path``.
 
         The task awaits ``finalize`` after the writer has ended, and logs its exception. If the writer has failed, the
@@ -193,7 +192,7 @@ class ResponseWriter:
             except Exception:
                 log.exception("failed to finalize model response", extra={"fields": {"stream": path}})
 
-        def on_done(task: "asyncio.Task[None]") -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             del self._stop_events[path, response_id]
             sink.producer.abort()  # If the lease is still held, it now expires and ends the response.
             if not task.cancelled() and (error := task.exception()) is not None:
@@ -279,7 +278,7 @@ class ResponseWriter:
             sink.require_complete()
 
 
-def _get_source_error(copying: "asyncio.Task[None]") -> BaseException | None:
+def _get_source_error(copying: asyncio.Task[None]) -> BaseException | None:
     if copying.cancelled():
         return ModelError("the source of the response was cancelled without a stop request")
     return copying.exception()

@@ -5,7 +5,7 @@ import logging
 from codecs import BOM_UTF8
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from durable_streams_client._internal.encoding import SerializedJson
 from durable_streams_client._internal.lines import LineSplitter
@@ -13,7 +13,6 @@ from durable_streams_client.ai.chats.json_incremental import encode_json, repair
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Chunk = Mapping[str, Any]
 ResponseSource = AsyncIterable[Any] | Awaitable[AsyncIterable[Any]]
 JSON_TYPE = "application/json"
@@ -95,7 +94,7 @@ async def iter_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
         )
 
 
-def _parse_item(item: object, parser: "SseParser") -> Iterable[Chunk]:
+def _parse_item(item: object, parser: SseParser) -> Iterable[Chunk]:
     if isinstance(item, Mapping):
         return [item]
     if isinstance(item, str | bytes):
@@ -134,7 +133,7 @@ def encode_chunk(chunk: Chunk) -> bytes:
     return SerializedJson(encode_json(chunk))
 
 
-def repair_surrogates(value: T) -> T:
+def repair_surrogates[T](value: T) -> T:
     """Return a copy of a JSON value in which the halves of surrogate pairs are joined, and lone halves are replaced.
 
     A model can split a pair across two deltas. JavaScript joins the halves by concatenation, but Python does not, and
@@ -184,7 +183,7 @@ class SseParser:
 def _parse_object(data: bytes) -> Iterator[Chunk]:
     try:
         value = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         value = None
     if isinstance(value, dict):
         yield value

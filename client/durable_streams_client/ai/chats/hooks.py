@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypedDict, TypeVar
+from typing import Any, Literal, TypedDict
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -10,7 +10,6 @@ from starlette.responses import Response
 from durable_streams_client.ai.chats.chunks import ResponseSource
 
 Status = Literal["finished", "stopped", "failed"]
-FinishContext = TypeVar("FinishContext")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,7 +72,7 @@ BeforeSend = Callable[[SendContext], Awaitable[Response | None] | Response | Non
 
 
 @dataclass(frozen=True)
-class Hooks(Generic[FinishContext]):
+class Hooks[FinishContext]:
     """The arguments of ``dispatch_request`` that concern a new response."""
 
     generate: Generate

@@ -161,5 +161,5 @@ def is_same(first: Any, second: Any) -> bool:
     if isinstance(first, dict) and isinstance(second, dict):
         return first.keys() == second.keys() and all(is_same(value, second[name]) for name, value in first.items())
     if isinstance(first, list) and isinstance(second, list):
-        return len(first) == len(second) and all(map(is_same, first, second))
+        return len(first) == len(second) and all(map(is_same, first, second, strict=True))
     return first == second and isinstance(first, bool) == isinstance(second, bool)

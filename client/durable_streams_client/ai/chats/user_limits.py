@@ -8,7 +8,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from starlette.responses import Response
@@ -20,9 +20,6 @@ from durable_streams_client.ai.chats.turn import SLOW_READ_S, Queue, Turn
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.types import START, Offset, Page
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 REQUEST_INTERVAL_S = 0.02
 """The cost of one request. At 50 requests per second, one user cannot use up the backend's allowance at the cluster."""
@@ -147,11 +144,11 @@ class Meter:
     ticks_per_append = 1
     """The number of flush ticks between two appends of the operation's answer."""
 
-    async def compute(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def compute[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function that may take long."""
         return await asyncio.to_thread(function, *args, **kwargs)
 
-    async def load(self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
+    async def load[T](self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
         """Read from the cluster. ``list_json`` returns the pieces of JSON text that the result holds."""
         return await read()
 
@@ -162,7 +159,7 @@ class Meter:
     async def begin_write(self, size_bytes: int) -> None:
         """Wait until the operation may store this many bytes."""
 
-    def start_answer(self, writing: "asyncio.Task[Any]") -> None:
+    def start_answer(self, writing: asyncio.Task[Any]) -> None:
         """Count the reserved answer and the operation's memory until a task has ended."""
 
 
@@ -201,7 +198,7 @@ class RequestMeter(Meter):
         self._may_reject = False
         await self.throttle(math.ceil(size_bytes / STORED_UNIT_BYTES))
 
-    async def compute(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def compute[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function in the request's queue turn. Only a large request uses a thread."""
         if not self._is_large:
             # A small request would wait longer for a thread than it computes.
@@ -221,7 +218,7 @@ class RequestMeter(Meter):
                 if self._is_thread_time_limited:
                     self._budget.thread_time.charge((loop_time() - started_at_s) / MAX_THREAD_SHARE)
 
-    async def load(self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
+    async def load[T](self, read: Callable[[], Awaitable[T]], list_json: Callable[[T], Any]) -> T:
         """Read from the cluster in the request's queue turn, and count the result's memory. Raises UserLimitError."""
         last_queue = Queue.LARGE_REQUEST if self._is_large else Queue.READ
         async with self._turn.hold_through(last_queue, timeout_s=SLOW_READ_S):
@@ -261,7 +258,7 @@ class RequestMeter(Meter):
         self._answer.enter_context(self.hold_memory())
         self.ticks_per_append = math.ceil(self._usage.answer_count / ANSWERS_PER_TICK)
 
-    def start_answer(self, writing: "asyncio.Task[Any]") -> None:
+    def start_answer(self, writing: asyncio.Task[Any]) -> None:
         """Count the reserved answer and the request's memory until a task has ended."""
         answer = self._answer.pop_all()
         writing.add_done_callback(lambda _: answer.close())

@@ -109,7 +109,7 @@ def decode_request(body: bytes) -> Entries:
             entry["id"] = entry.get("id") or entry["url"] or "*"
             if not _VISIBLE_ASCII.fullmatch(entry["url"] + entry["id"]):
                 raise ValueError("a url or an id must consist of visible ASCII characters, without spaces")
-    except (AttributeError, KeyError, TypeError, RecursionError):
+    except AttributeError, KeyError, TypeError, RecursionError:
         raise ValueError('the body must have the form {"streams": [{"url": ...}], "prefixes": [...]}') from None
     if not entries or len({entry["id"] for entry in entries}) < len(entries):
         raise ValueError("the body must name at least one stream or prefix, and their IDs must differ")

@@ -232,7 +232,7 @@ class ReadProxy:
         return f"address {request.client.host if request.client else ''}"
 
     async def _run_while_allowed(
-        self, request: Request, relay: "_Relay", list_paths: Callable[[], list[str]]
+        self, request: Request, relay: _Relay, list_paths: Callable[[], list[str]]
     ) -> Response | None:
         """Run the relay until it finishes, the browser disconnects or one of the paths is denied."""
         relaying = asyncio.create_task(relay.run(request))

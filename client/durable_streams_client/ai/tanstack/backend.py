@@ -276,7 +276,7 @@ class TanStackChats(ChatBackend):
             sink.set_context(transcript, follows_question=messages[-1]["role"] == "user")
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
-        except (_RefusalError, RequestError, ChatBusyError):
+        except _RefusalError, RequestError, ChatBusyError:
             await sink.producer.aclose()
             raise
         except BaseException:

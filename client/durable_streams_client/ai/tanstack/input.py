@@ -60,7 +60,7 @@ def to_allowed_result(result: Chunk) -> dict[str, Any]:
     validate_value_count(count_output_values(text))
     try:
         output = parse_json(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {"content": text}
     if not is_content_parts(output):
         return {"content": text}
@@ -103,7 +103,7 @@ def _parse_output(output: object) -> object:
     validate_value_count(count_output_values(output))
     try:
         return parse_json(output, parse_int=parse_integer_or_infinity)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return output
 
 

@@ -212,7 +212,7 @@ class MessageBuilder:
                 self._apply_to_subagent(subagent_id, event)
             else:
                 self._apply_own(event)
-        except (AttributeError, LookupError, TypeError, ValueError):
+        except AttributeError, LookupError, TypeError, ValueError:
             kind = event.get("type") if isinstance(event, Mapping) else None
             log.warning("skipping a malformed %.80r event of a chat", kind)
 

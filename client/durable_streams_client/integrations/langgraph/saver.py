@@ -5,7 +5,7 @@ import random
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -30,8 +30,6 @@ from durable_streams_client.integrations.langgraph.runs import call_when_run_end
 from durable_streams_client.integrations.langgraph.serializer import create_default_serializer
 from durable_streams_client.integrations.langgraph.threads import Anchor, StoredCheckpoint, Thread, ThreadStore, Write
 from durable_streams_client.streams.keep_alive import KeepAlive
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -241,7 +239,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[Any]):
         # The suffix keeps the versions of two forks apart if the thread is copied to another checkpointer.
         return f"{counter + 1:032}.{random.randrange(10**16):016}"  # noqa: S311
 
-    async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def _run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return await self._loop.run_async(coroutine)
 
     def _start_run(self, config: RunnableConfig, found: CheckpointTuple | None) -> None:

@@ -190,7 +190,7 @@ class Thread:
             elif stored.id not in kept[stored.namespace]:
                 self.delete(stored, writes)
 
-    async def copy_from(self, source: "Thread") -> None:
+    async def copy_from(self, source: Thread) -> None:
         """Copy all checkpoints, oldest first, so that an interrupted copy is an earlier state of the source."""
         copies: dict[str, tuple[str, Blob]] = {}
         for stored, writes in reversed([item async for item in source.scan()]):
@@ -228,7 +228,7 @@ class _QueuedWrite(NamedTuple):
     action: Callable[[Thread], Awaitable[None]]
     anchor: Anchor | None
     witness: Anchor | None
-    done: "asyncio.Future[None]"
+    done: asyncio.Future[None]
 
     def finish(self, error: Exception | None = None) -> None:
         if self.done.done():
@@ -361,7 +361,7 @@ class ThreadStore:
                     exists = True
                 self._get_observations(thread_id).allows_creation = False
                 await write.action(thread)
-            except (UnavailableError, OutcomeUnknownError, OverloadedError):
+            except UnavailableError, OutcomeUnknownError, OverloadedError:
                 raise  # Otherwise each remaining write would wait for its own timeout.
             except Exception as error:
                 write.finish(error)

@@ -267,7 +267,7 @@ def decode_page(message: pb.Page) -> types.Page:
 # -------------------------------------------------------------------------------------------------------------- errors
 
 _ErrorFactory = Callable[[pb.Error], DurableStreamError]
-_ERRORS: Mapping["pb.Error.Code.ValueType", _ErrorFactory] = {
+_ERRORS: Mapping[pb.Error.Code.ValueType, _ErrorFactory] = {
     pb.Error.BAD_REQUEST: lambda e: errors.BadRequestError(e.message, e.field),
     pb.Error.INVALID_JSON: lambda e: errors.InvalidJsonError(e.message, e.field),
     pb.Error.PATH_TOO_LONG: lambda e: errors.BadRequestError(e.message, e.field, "path_too_long"),

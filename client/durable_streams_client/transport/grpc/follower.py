@@ -59,7 +59,7 @@ class Follower:
         """
         return _MovingRead(partial(self._start, path, max_bytes, bounds), partial(self._should_move, path), offset)
 
-    def _start(self, path: str, max_bytes: int, bounds: ReadBounds, offset: Offset, inbox: "_Inbox") -> "_Read":
+    def _start(self, path: str, max_bytes: int, bounds: ReadBounds, offset: Offset, inbox: _Inbox) -> _Read:
         start = pb.FollowStart(
             path=path,
             offset=offset,
@@ -85,7 +85,7 @@ class Follower:
             call.task.add_done_callback(partial(self._forget, key))
         return call.start(start, inbox)
 
-    def _should_move(self, path: str, read: "_Read") -> bool:
+    def _should_move(self, path: str, read: _Read) -> bool:
         if self._table.slots.shard_count == 1:
             return False
         return self._table.routes_for(path).has_better_reader(read.target, loop_time())
@@ -101,7 +101,7 @@ class Follower:
         if self._running:
             await asyncio.wait(self._running)
 
-    def _forget(self, key: object, task: "asyncio.Task[None]") -> None:
+    def _forget(self, key: object, task: asyncio.Task[None]) -> None:
         if self._running.pop(task) is self._calls.get(key):
             del self._calls[key]
 
@@ -136,7 +136,7 @@ class _MovingRead(LiveRead):
     """A live read that moves to the stream's shard between two pages if that saves a hop."""
 
     def __init__(
-        self, start: Callable[[Offset, _Inbox], "_Read"], should_move: Callable[["_Read"], bool], offset: Offset
+        self, start: Callable[[Offset, _Inbox], _Read], should_move: Callable[[_Read], bool], offset: Offset
     ) -> None:
         self._start = start
         self._should_move = should_move
@@ -195,7 +195,7 @@ class _Read:
 
     __slots__ = ("_call", "_id", "_window_bytes", "inbox", "received_bytes")
 
-    def __init__(self, call: "_Call", read_id: int, window_bytes: int, inbox: _Inbox) -> None:
+    def __init__(self, call: _Call, read_id: int, window_bytes: int, inbox: _Inbox) -> None:
         self._call = call
         self._id = read_id
         self._window_bytes = window_bytes

@@ -6,7 +6,7 @@ directions also keep a proxy from closing the call as idle.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 from google.protobuf.message import Message
@@ -36,9 +36,6 @@ _NOT_ACCEPTED = (
     f"the call was not accepted within {SILENCE_LIMIT_S:g} s; the server may be frozen, or a proxy may limit the "
     "number of concurrent streams"
 )
-
-T = TypeVar("T")
-ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 def deadline_exceeded(details: str) -> grpc.aio.AioRpcError:
@@ -81,7 +78,7 @@ class SilenceTimer:
         self._page: _PageTransfer | None = None
         """The page that the current wait is for, if any."""
 
-    async def wait(self, receive: Awaitable[T], details: str = _SILENT) -> T:
+    async def wait[T](self, receive: Awaitable[T], details: str = _SILENT) -> T:
         """Await a message that needs no transfer time.
 
         Raises:
@@ -92,7 +89,7 @@ class SilenceTimer:
         except TimeoutError:
             raise deadline_exceeded(details) from None
 
-    async def wait_for_page(self, receive: Awaitable[T], announced_bytes: int, *, has_begun: bool = True) -> T:
+    async def wait_for_page[T](self, receive: Awaitable[T], announced_bytes: int, *, has_begun: bool = True) -> T:
         """Await a page.
 
         Args:
@@ -120,7 +117,7 @@ class SilenceTimer:
             endpoint.allowance_factor = 1
         return message
 
-    async def _wait(self, receive: Awaitable[T]) -> T:
+    async def _wait[T](self, receive: Awaitable[T]) -> T:
         self._silence_s = 0.0
         if self._tick is None:
             self._schedule_tick()
@@ -154,7 +151,7 @@ class SilenceTimer:
             self._timeout.reschedule(0)
 
 
-async def wait_behind_pages(endpoint: Endpoint, receive: Awaitable[T], timeout_s: float, max_timeout_s: float) -> T:
+async def wait_behind_pages[T](endpoint: Endpoint, receive: Awaitable[T], timeout_s: float, max_timeout_s: float) -> T:
     """Await ``receive`` for ``timeout_s``, and then for as long as the link is congested, up to ``max_timeout_s``.
 
     Raises:
@@ -174,7 +171,7 @@ async def wait_behind_pages(endpoint: Endpoint, receive: Awaitable[T], timeout_s
         task.cancel()
 
 
-class HeartbeatCall(Generic[ResponseT]):
+class HeartbeatCall[ResponseT: Message]:
     """A long-lived call that exchanges heartbeats, hides them from its user, and fails if the server is silent.
 
     Every wait may raise ``AioRpcError``. The user must call :meth:`cancel`, even after the call has ended.

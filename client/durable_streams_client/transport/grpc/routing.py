@@ -108,7 +108,7 @@ class Routes:
         if target not in self._targets:
             self._targets.append(target)
 
-    def copy_targets(self) -> "Routes":
+    def copy_targets(self) -> Routes:
         """Return new routes that have the same targets in the same order, and no record of their failures."""
         routes = Routes(self._targets)
         routes._endpoints = self._endpoints

@@ -13,7 +13,7 @@ from durable_streams_client.types import SubscriptionInfo, SubscriptionLeaseRef
 from durable_streams_proto.v1 import subscriptions_pb2 as pb
 from durable_streams_proto.v1.subscriptions_pb2_grpc import SubscriptionsStub
 
-TYPES: Mapping[types.SubscriptionType, "pb.SubscriptionType.ValueType"] = {
+TYPES: Mapping[types.SubscriptionType, pb.SubscriptionType.ValueType] = {
     "webhook": pb.SUBSCRIPTION_TYPE_WEBHOOK,
     "pull-wake": pb.SUBSCRIPTION_TYPE_PULL_WAKE,
 }

@@ -181,23 +181,23 @@ class GrpcTransport:
     def _create_writer(self, writer_type: type[Writer], routes: Routes) -> Writer:
         return writer_type(routes, self._stub, self._metadata, RANDOM.random)
 
-    def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
+    def begin_append(self, request: AppendRequest, timeout_s: float) -> asyncio.Future[AppendResult]:
         """Queue an append on the ``Write`` RPC."""
         return self._writers.writer_for(request.path).send(request, timeout_s)
 
-    def create(self, request: CreateRequest, timeout_s: float) -> "asyncio.Future[CreateResult]":
+    def create(self, request: CreateRequest, timeout_s: float) -> asyncio.Future[CreateResult]:
         """Queue a create on the ``Write`` RPC, in order with the stream's other writes."""
         return self._writers.writer_for(request.path).send(request, timeout_s)
 
-    def delete(self, path: str, timeout_s: float) -> "asyncio.Future[bool]":
+    def delete(self, path: str, timeout_s: float) -> asyncio.Future[bool]:
         """Queue a delete on the ``Write`` RPC, in order with the stream's other writes."""
         return self._writers.writer_for(path).send(DeleteRequest(path), timeout_s)
 
-    def trim(self, request: TrimRequest, timeout_s: float) -> "asyncio.Future[Offset]":
+    def trim(self, request: TrimRequest, timeout_s: float) -> asyncio.Future[Offset]:
         """Queue a trim on the ``Write`` RPC, in order with the stream's other writes."""
         return self._writers.writer_for(request.path).send(request, timeout_s)
 
-    def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> "asyncio.Future[str]":
+    def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> asyncio.Future[str]:
         """Queue a metadata replacement on the ``Write`` RPC, in order with the stream's other writes."""
         return self._writers.writer_for(request.path).send(request, timeout_s)
 
@@ -327,11 +327,11 @@ class GrpcTransport:
             self._watch_counts[target, number] -= 1
             call.cancel()
 
-    def link(self, target: str, shard: int) -> "grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]":
+    def link(self, target: str, shard: int) -> grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]:
         """Start a ``Link`` call for a shard on one node. Only gateways use this."""
         return self._stub(target).Link(metadata=(*self._metadata(), ("ds-shard", str(shard))))
 
-    async def watch_topology(self, target: str) -> AsyncGenerator[pb.TopologyResponse, None]:
+    async def watch_topology(self, target: str) -> AsyncGenerator[pb.TopologyResponse]:
         """Yield the topology that one node reports, until the call ends. Only gateways use this."""
         start = partial(self._stub(target).WatchTopology, pb.TopologyRequest())
         call = HeartbeatCall[pb.TopologyResponse](self._endpoint(target), start, self._metadata())
@@ -347,7 +347,7 @@ class GrpcTransport:
 
     def checkpoint(
         self, target: str, authorization: str | None
-    ) -> "grpc.aio.StreamStreamCall[CheckpointRequest, CheckpointResponse]":
+    ) -> grpc.aio.StreamStreamCall[CheckpointRequest, CheckpointResponse]:
         """Start an ``Admin.Checkpoint`` call on one node, with another client's credentials. Only gateways use this."""
         metadata = () if authorization is None else (("authorization", authorization),)
         return AdminStub(self._channel(target)).Checkpoint(metadata=metadata)
@@ -408,7 +408,7 @@ class GrpcTransport:
     def _endpoint(self, target: str) -> Endpoint:
         return self._table.default.endpoint(target)
 
-    def _stub(self, target: str, number: int = 0) -> "StreamsAsyncStub":
+    def _stub(self, target: str, number: int = 0) -> StreamsAsyncStub:
         channel = self._channel(target, number)
         if channel not in self._stubs:  # Creating a stub takes about as long as a call.
             stub = self._stubs[channel] = StreamsStub(channel)

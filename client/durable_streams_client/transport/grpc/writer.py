@@ -164,7 +164,7 @@ class WriterPool:
     path, so that costs only a hop.
     """
 
-    def __init__(self, table: RoutingTable, create_writer: Callable[[Routes], "Writer"]) -> None:
+    def __init__(self, table: RoutingTable, create_writer: Callable[[Routes], Writer]) -> None:
         self._table = table
         self._create_writer = create_writer
         self._initial: Writer | None = create_writer(table.default)
@@ -176,7 +176,7 @@ class WriterPool:
         """The writer of each path that had pending writes when ``_slots`` was last replaced."""
         self._closed = False
 
-    def writer_for(self, path: str) -> "Writer":
+    def writer_for(self, path: str) -> Writer:
         """Return the writer of the stream at ``path``. Raises ClientClosedError if the pool is closed."""
         if self._closed:
             raise errors.ClientClosedError("this client was closed")
@@ -277,7 +277,7 @@ class Writer:
         """The current node's append size limit, or None until it is known."""
         self._closed = False
 
-    def send(self, request: codec.WriteRequest, timeout_s: float) -> "asyncio.Future[Any]":
+    def send(self, request: codec.WriteRequest, timeout_s: float) -> asyncio.Future[Any]:
         """Queue a request. The returned future resolves within ``timeout_s`` seconds.
 
         Raises:
@@ -309,7 +309,7 @@ class Writer:
         self._task = asyncio.create_task(self._run(), name="durable-streams-writer")
         self._task.add_done_callback(self._on_task_done)
 
-    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Treat a cancellation by other code, such as ``asyncio.run`` at its end, as a broken RPC.
 
         ``enqueue`` cannot do this, because the application's ``finally`` blocks may run before the task is done.

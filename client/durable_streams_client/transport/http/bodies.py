@@ -4,9 +4,9 @@ A page's next offset is in a header, so a reader that accepts a truncated body s
 ``Content-Length`` and chunked encoding, but accept incomplete compressed data.
 """
 
-import sys
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
+from compression import zstd
 from functools import partial
 from typing import Any
 
@@ -14,11 +14,6 @@ from durable_streams_client._internal import json_text
 from durable_streams_client.errors import DurableStreamError, UnavailableError
 from durable_streams_client.transport.http.exchange import ExchangeError, StreamedResponse
 from durable_streams_client.types import is_json
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 MAX_CHUNK_BYTES = 1024 * 1024
 """The most data that one step of decompression produces."""

@@ -255,7 +255,7 @@ def _encode_header(name: str, value: str | bytes) -> tuple[bytes, bytes]:
 def _rfc3339(time_ms: int, field: str) -> str:
     try:
         timestamp = datetime.fromtimestamp(time_ms // 1000, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise errors.BadRequestError(f"{field} must be in the years 1970 to 9999 (UTC)", field) from None
     return f"{timestamp:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03d}Z"
 
@@ -314,7 +314,7 @@ def decode_prefix_page(response: Response) -> types.PrefixPage:
     try:
         body = json.loads(response.body)
         rows = [(row["prefix"], row["streams"], row["sizeBytes"], row["forkedStreams"]) for row in body["groups"]]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise DurableStreamError("the response is not the usage of a prefix; is this the URL of a node?") from None
     return [types.PrefixUsage(*row) for row in rows], body.get("next", "")
 
@@ -326,7 +326,7 @@ def decode_list(response: Response) -> types.Listing:
         texts = json_text.split_values(json_text.split_members(response.body.decode())["streams"])
         streams = [_decode_listed_stream(row, text) for row, text in zip(body["streams"], texts, strict=True)]
         return types.Listing(streams, body.get("next"))
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise DurableStreamError("the response is not a stream listing; is this the URL of a node?") from None
 
 
@@ -385,7 +385,7 @@ def split_page(page: types.Page, response: Response) -> list[bytes]:
         ends = [append["nextOffset"] for append in json.loads(response.body)]
         offsets = [page.offset, *ends[: ends.index(page.next_offset) + 1]]
         sizes = [count_bytes_between(start, end) for start, end in pairwise(offsets)]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return []
     data = b"".join(page.bodies)
     separator = b"," if page.is_json else b""
@@ -563,7 +563,7 @@ def decode_error(
         body = json.loads(response.body)["error"]
         code, message, field = str(body["code"]), str(body["message"]), str(body.get("field", ""))
         limit = str(body.get("limit", ""))
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         message = (
             f"the server responded {response.status} to {method} {path[:_MAX_QUOTED_CHARS]}{_quote_body(response)}"
         )

@@ -47,7 +47,7 @@ FALLBACK_S = 10.0
 UNSUPPORTED_FALLBACK_S = 300.0
 """The same, if no request has ever started. A proxy then probably lacks the route."""
 
-Send = Callable[[str, Headers, bytes], AsyncGenerator[Event, None]]
+Send = Callable[[str, Headers, bytes], AsyncGenerator[Event]]
 """A function that sends a request, given its base URL, headers and body, and yields the events of the response."""
 Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Future[None]"]
 """A function that runs a coroutine until the transport closes."""
@@ -73,7 +73,7 @@ class Multiplexer:
 
     async def follow(
         self, base: str, headers: Headers, path: str, offset: Offset, limit: int | None
-    ) -> AsyncGenerator[Page, None]:
+    ) -> AsyncGenerator[Page]:
         """Yield the pages after the tail ``offset``, until the stream is closed or the caller must catch up again.
 
         Raises:
@@ -88,7 +88,7 @@ class Multiplexer:
         finally:
             group.remove(read)
 
-    def _find_group(self, base: str, headers: Headers, read: "_Read") -> "_Group":
+    def _find_group(self, base: str, headers: Headers, read: _Read) -> _Group:
         key = (base, tuple(headers))
         groups = self._groups.setdefault(key, [])
         for group in groups:
@@ -99,7 +99,7 @@ class Multiplexer:
         group.task.add_done_callback(lambda _: self._forget(key, group))
         return group
 
-    def _forget(self, key: _Key, group: "_Group") -> None:
+    def _forget(self, key: _Key, group: _Group) -> None:
         self._groups[key].remove(group)
         if not self._groups[key]:
             del self._groups[key]
@@ -177,7 +177,7 @@ class _Group:
     """
 
     def __init__(
-        self, send: Callable[[bytes], AsyncGenerator[Event, None]], spawn: Spawn, record_start: Callable[[bool], None]
+        self, send: Callable[[bytes], AsyncGenerator[Event]], spawn: Spawn, record_start: Callable[[bool], None]
     ) -> None:
         self._send = send
         self._record_start = record_start

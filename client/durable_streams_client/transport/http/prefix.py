@@ -31,7 +31,7 @@ MAX_EXTRA_ROUNDS = 16
 _PREFIX_ID = "p"
 
 _Entry = dict[str, Any]
-Send = Callable[[bytes], AsyncGenerator[Event, None]]
+Send = Callable[[bytes], AsyncGenerator[Event]]
 """A function that sends one request body, and yields the events of the response."""
 
 

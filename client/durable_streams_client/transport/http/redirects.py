@@ -53,7 +53,7 @@ def _redirect(request: Request, location: str) -> Request:
     try:
         url = urljoin(request.url, location)
         keeps_credentials = _is_same_server(request.url, url)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise ExchangeError(f"the server redirected to the invalid URL {redact_url(location)!r}") from None
     if keeps_credentials:
         return request._replace(url=_copy_userinfo(request.url, url))

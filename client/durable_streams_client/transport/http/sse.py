@@ -26,7 +26,7 @@ def parse_event(event: bytes) -> Event:
     return Event(event_type.decode(), event_id.decode(), data)
 
 
-async def split_events(chunks: AsyncIterator[bytes]) -> AsyncGenerator[list[bytes], None]:
+async def split_events(chunks: AsyncIterator[bytes]) -> AsyncGenerator[list[bytes]]:
     """Yield the events that each chunk completes, with their terminators.
 
     A data event is held back until the control event with its offset has arrived.

@@ -180,7 +180,7 @@ def decode_jwks(body: bytes) -> list[types.SigningKey]:
         keys = [types.SigningKey(jwk["kid"], decode_base64url(jwk["x"])) for jwk in jwks]
         if all(isinstance(key.id, str) and len(key.public_key) == 32 for key in keys):
             return keys
-    except (LookupError, TypeError, ValueError, AttributeError):
+    except LookupError, TypeError, ValueError, AttributeError:
         pass
     raise errors.DurableStreamError("the response is not a JWK set: use the URL in SubscriptionInfo.jwks_url")
 
@@ -274,7 +274,7 @@ def _parse_time_ms(text: Any) -> int:
     """Return a Unix time, or 0 if it is missing or not RFC 3339, as with some other server implementations."""
     try:
         return codec.parse_unix_ms(text) or 0
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return 0
 
 
@@ -283,7 +283,7 @@ def _decode_error(response: codec.Response) -> errors.DurableStreamError:
         error = json.loads(response.body)["error"]
         code = str(error["code"])
         message = str(error.get("message", error["code"]))
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return errors.DurableStreamError(f"the server responded {response.status}; does it support subscriptions?")
     if code == errors.OutcomeUnknownError.code:
         return errors.OutcomeUnknownError(message)

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mappi
 from dataclasses import replace
 from functools import partial
 from itertools import chain, repeat
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode, urlsplit
 from weakref import WeakValueDictionary
 
@@ -64,8 +64,6 @@ SILENCE_TIMEOUT_S = 13.0
 MAX_CONNECTIONS = 200
 PROBE_SEQ = 2**53 - 1
 """A producer sequence number that no stream expects. The rejection reports the one that it does expect."""
-
-T = TypeVar("T")
 
 
 async def _fetch(client: HttpClient, request: Request) -> codec.Response:
@@ -174,7 +172,7 @@ class HttpTransport:
         """Return 0, because HTTP does not report shards."""
         return 0
 
-    def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
+    def begin_append(self, request: AppendRequest, timeout_s: float) -> asyncio.Future[AppendResult]:
         """Start a POST, which waits for earlier appends to the same stream."""
         self._check_open()
         headers = codec.append_headers(request)
@@ -326,7 +324,7 @@ class HttpTransport:
 
     async def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
-    ) -> AsyncGenerator[Page, None]:
+    ) -> AsyncGenerator[Page]:
         """Yield pages from catch-up reads, and then from a multiplexed read or from long polls (PROTOCOL 5.7)."""
         params = codec.read_params(offset, bounds)
         while True:
@@ -356,7 +354,7 @@ class HttpTransport:
         is_yjs = bool(page.stream_id or self._params)
         return is_own_server and not is_yjs and self._multiplexer.is_available
 
-    async def _read_streams(self, base: str, headers: codec.Headers, body: bytes) -> AsyncGenerator[sse.Event, None]:
+    async def _read_streams(self, base: str, headers: codec.Headers, body: bytes) -> AsyncGenerator[sse.Event]:
         with self._fail_over_on_error(base):
             async with contextlib.aclosing(self._read_multiplexed(base, headers, body)) as events:
                 async for event in events:
@@ -393,16 +391,14 @@ class HttpTransport:
                     raise
                 raise errors.ClientClosedError("this client was closed") from None
 
-    async def _read_prefix(self, outage_timeout: asyncio.Timeout, body: bytes) -> AsyncGenerator[sse.Event, None]:
+    async def _read_prefix(self, outage_timeout: asyncio.Timeout, body: bytes) -> AsyncGenerator[sse.Event]:
         headers = self._common_headers("POST")
         async with contextlib.aclosing(self._read_multiplexed(self._base, headers, body)) as events:
             async for event in events:
                 self._track_outage(event, outage_timeout)
                 yield event
 
-    async def _read_multiplexed(
-        self, base: str, headers: codec.Headers, body: bytes
-    ) -> AsyncGenerator[sse.Event, None]:
+    async def _read_multiplexed(self, base: str, headers: codec.Headers, body: bytes) -> AsyncGenerator[sse.Event]:
         url = self._add_query(f"{base}/", {"live": "sse"})
         request = Request("POST", url, [*headers, (b"content-type", b"application/json")], body, SILENCE_TIMEOUT_S)
         try:
@@ -480,7 +476,7 @@ class HttpTransport:
         """Send later requests to the next server if the one at ``base`` fails in the block."""
         try:
             yield
-        except (errors.UnavailableError, errors.OutcomeUnknownError):
+        except errors.UnavailableError, errors.OutcomeUnknownError:
             if self._base == base:  # Otherwise a concurrent request has already failed over.
                 self._base = self._bases[(self._bases.index(base) + 1) % len(self._bases)]
             raise
@@ -540,7 +536,7 @@ class HttpTransport:
             deployment = "unknown"  # The server responds with its ID.
         return [*headers, (b"stream-deployment", deployment.encode())]
 
-    def _start_request(self, request: Awaitable[T]) -> "asyncio.Future[T]":
+    def _start_request[T](self, request: Awaitable[T]) -> asyncio.Future[T]:
         """Run a request in a task that ``aclose`` cancels."""
         task = asyncio.ensure_future(request)
         self._requests.add(task)

@@ -49,7 +49,7 @@ async def _probe_leader(node: LocalNode) -> tuple[int, str] | None:
                 response = await reader.read(-1)
             finally:
                 writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return None
     match = _LEADER_PATTERN.search(response)
     return (int(match[1]), node.label) if match else None

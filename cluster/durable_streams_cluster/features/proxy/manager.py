@@ -150,7 +150,7 @@ class ResponseManager:
             await self.metadata.create(probe_id, start, self._clock.wall_ms() + QUOTA_PROBE_TTL_MS, principal.owner())
         except OverQuota:
             raise
-        except (ClusterError, CreateRejectedError):
+        except ClusterError, CreateRejectedError:
             pass
         finally:
             with contextlib.suppress(ClusterError):

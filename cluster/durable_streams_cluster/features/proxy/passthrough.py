@@ -111,7 +111,7 @@ class PassthroughApi:
             response_id, expires_s = await self._responses.start_recording(
                 upstream, headers, principal, self._host.auth
             )
-        except (ClusterError, CreateRejectedError):
+        except ClusterError, CreateRejectedError:
             return None, []
         url = self._proxy.signed_url(request, response_id, expires_s)
         # Keep the upstream's own Location (of a 201, for example), because the client relies on it.

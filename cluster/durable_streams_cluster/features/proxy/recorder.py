@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.auth.principal import Principal
@@ -33,8 +32,6 @@ HEARTBEAT_INTERVAL_S = LEASE.duration_ms / 1000 / 3
 INITIAL_BACKOFF_S = 0.05
 MAX_BACKOFF_S = 1.0
 """The bounds of the exponential backoff for failed requests to the cluster."""
-
-T = TypeVar("T")
 
 
 class _StreamEndedError(Exception):
@@ -211,7 +208,7 @@ class ResponseRecorder:
                 await asyncio.sleep(error.retry_after_s)
 
 
-async def retry(operation: Callable[[], Awaitable[T]]) -> T:
+async def retry[T](operation: Callable[[], Awaitable[T]]) -> T:
     """Retry an idempotent operation with backoff until it succeeds or fails permanently."""
     wait_s = INITIAL_BACKOFF_S
     while True:

@@ -108,7 +108,7 @@ def _is_valid_event(message: bytes) -> bool:
         has_type_and_key = all(isinstance(document[name], str) and document[name] for name in ("type", "key"))
         has_valid_value = headers["operation"] == "delete" or isinstance(document["value"], dict)
         return has_type_and_key and has_valid_value and headers["operation"] in OPERATIONS
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return False
 
 
@@ -164,7 +164,7 @@ def _parse_leniently(message: bytes) -> Event | None:
         key = document.get("key", "")
         if isinstance(headers, dict) and isinstance(type_, str) and isinstance(key, str):
             return Event(_Headers(headers.get("operation"), headers.get("control")), type_, key, value)
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         pass
     return None
 
@@ -181,10 +181,10 @@ def parse_fields(value: msgspec.Raw) -> Fields | None:
         raise EventTooLargeError(f"a row value has more than {MAX_FIELDS} fields or nested elements")
     try:
         return _decode_fields(value)
-    except (msgspec.DecodeError, RecursionError):  # The value may contain a lone surrogate.
+    except msgspec.DecodeError, RecursionError:  # The value may contain a lone surrogate.
         try:
             return {name: _to_raw_json(field_value) for name, field_value in json.loads(bytes(value)).items()}
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
 

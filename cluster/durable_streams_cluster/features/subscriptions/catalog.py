@@ -110,7 +110,7 @@ class StreamCatalog:
             return read.classify_by_metadata(self._group.view, meta, offset) or OffsetStatus.BOUNDARY
         return read.classify_offset(self._group.view, ref, meta, offset)
 
-    async def scan(self, pattern: str, requester: str | None) -> AsyncGenerator[Match, None]:
+    async def scan(self, pattern: str, requester: str | None) -> AsyncGenerator[Match]:
         """Yield the streams of all shards that match a pattern, in path order."""
         request = _Scan(pattern, requester)
         scans = [self._scan_remote(shard, request) for shard in other_shards(self._shards)]
@@ -143,12 +143,12 @@ class StreamCatalog:
             for lookup, description in zip(batch, response, strict=True)
         }
 
-    async def _scan_local(self, request: _Scan) -> AsyncGenerator[Match, None]:
+    async def _scan_local(self, request: _Scan) -> AsyncGenerator[Match]:
         async for path in self._index.matching_paths(Pattern(request.pattern), request.requester):
             if (stream := self._index.lookup_local(path)) is not None:
                 yield path, stream
 
-    async def _scan_remote(self, shard: int, request: _Scan) -> AsyncGenerator[Match, None]:
+    async def _scan_remote(self, shard: int, request: _Scan) -> AsyncGenerator[Match]:
         async with aclosing(self._shards.stream(shard, SCAN, request)) as responses:
             async for matches in responses:
                 await self._pacer.acquire(request.requester, len(matches) // 4)
@@ -164,7 +164,7 @@ class StreamCatalog:
             descriptions.append((self._index.lookup_local(path), status))
         return descriptions
 
-    async def _serve_scan(self, request: _Scan) -> AsyncGenerator[list[Match], None]:
+    async def _serve_scan(self, request: _Scan) -> AsyncGenerator[list[Match]]:
         await self._group.read_barrier()
         matches: list[Match] = []
         async for match in self._scan_local(request):

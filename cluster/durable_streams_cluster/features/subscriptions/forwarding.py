@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from durable_streams_client.types import (
     SigningKey,
@@ -33,8 +33,6 @@ FORWARD_TIMEOUT_S = 60.0
 BRIEF_SUFFIX = "//brief"
 """Follows the name in a ``GET`` call that asks for a brief result. No valid name has an empty segment."""
 
-A = TypeVar("A")
-T = TypeVar("T")
 _Operation = Callable[..., Awaitable[Any]]
 
 
@@ -48,7 +46,7 @@ class _Rejection(EncodedStruct, frozen=True):
     limit: str | None
 
 
-class _Reply(EncodedStruct, Generic[T], frozen=True):
+class _Reply[T](EncodedStruct, frozen=True):
     """Either the result of an operation, as the only item of ``results``, or its rejection."""
 
     results: list[T]
@@ -142,11 +140,11 @@ class _Forwarder(ABC):
         await self._read(name, VERIFY_TOKEN, (name, token))
 
     @abstractmethod
-    async def _read(self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
+    async def _read[A, T](self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
         """Call a method that changes nothing."""
 
     @abstractmethod
-    async def _write(self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
+    async def _write[A, T](self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
         """Call a method that changes the subscription."""
 
 
@@ -183,13 +181,13 @@ class ShardedSubscriptions(_Forwarder):
             return self._shards.shard  # It rejects the request as a single shard would.
         return self._shards.slots.shard_of(LOG_PREFIX + name)
 
-    async def _query(self, shard: int, method: Method[A, _Reply[T]], arguments: A) -> T:
+    async def _query[A, T](self, shard: int, method: Method[A, _Reply[T]], arguments: A) -> T:
         return (await query(self._shards, shard, method, arguments, FORWARD_TIMEOUT_S)).unwrap()
 
-    async def _read(self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
+    async def _read[A, T](self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
         return await self._query(self._shard_of(name), method, arguments)
 
-    async def _write(self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
+    async def _write[A, T](self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
         return (await self._shards.call(self._shard_of(name), method, arguments, timeout_s=FORWARD_TIMEOUT_S)).unwrap()
 
 
@@ -209,10 +207,10 @@ class GatewaySubscriptions(_Forwarder):
         """Return the published keys."""
         return await self._read("", SIGNING_KEYS, ())
 
-    async def _read(self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
+    async def _read[A, T](self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
         return (await self._calls.query(method, arguments, timeout_s=self._timeout_s)).unwrap()
 
-    async def _write(self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
+    async def _write[A, T](self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
         reply = await self._calls.call(
             method,
             arguments,
@@ -235,7 +233,8 @@ def serve_gateway(api: SubscriptionApi, base_url: Callable[[], str], calls: Call
     async def execute(operation: _Operation, arguments: tuple[Any, ...]) -> _Reply[Any]:
         return await _execute(operation, tuple(map(with_credential, arguments)))
 
-    operations = _operations(api) | {
+    operations: dict[Method[Any, Any], _Operation] = {
+        **_operations(api),
         CREATE: lambda name, spec, principal, url: api.create(name, spec, principal, url or base_url()),
         SIGNING_KEYS: api.signing_keys,
     }
@@ -261,7 +260,7 @@ def _operations(api: SubscriptionApi) -> dict[Method[Any, Any], _Operation]:
     }
 
 
-async def _execute(operation: Callable[..., Awaitable[T]], arguments: tuple[Any, ...]) -> _Reply[T]:
+async def _execute[T](operation: Callable[..., Awaitable[T]], arguments: tuple[Any, ...]) -> _Reply[T]:
     try:
         return _Reply([await operation(*arguments)])
     except SubscriptionError as error:

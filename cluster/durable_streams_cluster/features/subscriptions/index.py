@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -56,7 +56,6 @@ MAX_STALE_CHECKS = 100
 _SHARED_WORK = RESERVED_PREFIX
 """The name under which the shared queue is paced. No principal has this name."""
 
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -167,7 +166,7 @@ def log_trimmed_work(subscription: IndexedSubscription, path: str, stream: Strea
 _Watcher = IndexedSubscription | StreamObserver
 
 
-class _UpdateQueue(Generic[T]):
+class _UpdateQueue[T]:
     """A FIFO queue without duplicates, whose items are processed one at a time.
 
     The work runs in a task of its own, because a caller of ``join`` may be cancelled while others depend on it.
@@ -204,7 +203,7 @@ class _UpdateQueue(Generic[T]):
         for waiter in self._waiters():
             waiter.cancel()
 
-    def _waiters(self) -> "list[asyncio.Future[None]]":
+    def _waiters(self) -> list[asyncio.Future[None]]:
         return [entry for entry in self._entries if isinstance(entry, asyncio.Future) and not entry.done()]
 
     async def _drain(self) -> None:

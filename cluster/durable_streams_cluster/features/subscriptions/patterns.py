@@ -46,7 +46,7 @@ class Pattern:
                 reachable = (reachable & positions.get(literal, 0)) << 1
         return bool(reachable >> length & 1)
 
-    def may_overlap(self, other: "Pattern") -> bool:
+    def may_overlap(self, other: Pattern) -> bool:
         """Return whether some path may match both patterns. The result is never False for patterns that overlap."""
         if not self._has_globstar and not other._has_globstar and len(self._segments) != len(other._segments):
             return False

@@ -5,7 +5,7 @@ The ``decode_`` functions check only the structure of a document. ``validation``
 
 import base64
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 from urllib.parse import quote
 
 import msgspec
@@ -22,7 +22,6 @@ ALGORITHM = "EdDSA"
 MAX_REASON_CHARS = 200
 """Length at which a decoding error is cut off, because it may quote a value of any size."""
 
-T = TypeVar("T")
 
 _encode = msgspec.json.Encoder().encode
 
@@ -124,7 +123,7 @@ def decode_ack(body: bytes) -> AckBody:
     return _decode(body, AckBody)
 
 
-def _decode(body: bytes, body_type: type[T]) -> T:
+def _decode[T](body: bytes, body_type: type[T]) -> T:
     try:
         return msgspec.json.decode(body or b"{}", type=body_type)
     except (ValueError, RecursionError) as error:  # ValueError includes schema violations and invalid UTF-8.
@@ -254,7 +253,7 @@ def is_wake_event(body: bytes) -> bool:
     """Return whether the body of an append is a result of ``encode_wake_event``."""
     try:
         event = msgspec.json.decode(body, type=_WakeEvent)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return False
     return body == encode_wake_event(event.subscription_id, event.stream, event.generation, event.ts)
 
@@ -281,5 +280,5 @@ def is_done(webhook_response: bytes) -> bool:
     """Return whether a webhook's response acknowledges all the work in its request."""
     try:
         return msgspec.json.decode(webhook_response, type=_WebhookResponseBody).done
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False

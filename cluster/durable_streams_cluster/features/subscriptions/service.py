@@ -13,7 +13,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import ExitStack, aclosing
 from itertools import chain, islice
 from random import Random
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -78,8 +77,7 @@ Links = dict[str, SubscriptionLink | None]
 MAX_ATTEMPTS = 50
 """Maximum number of compare-and-append attempts for one operation."""
 
-T = TypeVar("T")
-Decide = Callable[[IndexedSubscription], tuple[Change | None, T]]
+type Decide[T] = Callable[[IndexedSubscription], tuple[Change | None, T]]
 """Function that computes the change to append, if any, and the result to return once it is committed.
 
 It may raise ``SubscriptionError``.
@@ -606,7 +604,7 @@ class SubscriptionService:
 
     async def _linked_streams(
         self, subscription: IndexedSubscription, reader: str | None, *, with_matches: bool
-    ) -> AsyncGenerator[StreamProgress, None]:
+    ) -> AsyncGenerator[StreamProgress]:
         """Yield the explicit links and, optionally, the matches of the pattern. This counts as work of ``reader``."""
         explicit_paths = list(subscription.explicit_paths)
         definition = subscription.definition
@@ -624,7 +622,7 @@ class SubscriptionService:
 
     # ---------------------------------------------------------------------------------------------------------- changes
 
-    async def update(
+    async def update[T](
         self,
         name: str,
         decide: Decide[T],
@@ -644,7 +642,7 @@ class SubscriptionService:
         async with self._locks.setdefault(name, asyncio.Lock()):
             return await self._update_with_retries(name, decide, authorize, stream_count, linearizable=linearizable)
 
-    async def _update_with_retries(
+    async def _update_with_retries[T](
         self, name: str, decide: Decide[T], authorize: Authorize | None, stream_count: int, *, linearizable: bool
     ) -> T:
         write_id = self._new_write_id()

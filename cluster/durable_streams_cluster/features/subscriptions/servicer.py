@@ -22,7 +22,7 @@ from durable_streams_proto.v1.streams_pb2 import Error
 SERVICE = pb.DESCRIPTOR.services_by_name["Subscriptions"]
 
 _TYPE_NAMES = {number: name for name, number in TYPES.items()}
-_GENERAL_CODES: Mapping[str, "Error.Code.ValueType"] = {
+_GENERAL_CODES: Mapping[str, Error.Code.ValueType] = {
     "INVALID_REQUEST": Error.BAD_REQUEST,
     "WEBHOOK_URL_REJECTED": Error.BAD_REQUEST,
     "TOKEN_INVALID": Error.UNAUTHENTICATED,

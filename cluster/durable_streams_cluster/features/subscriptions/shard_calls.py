@@ -3,16 +3,13 @@
 import asyncio
 from collections.abc import Awaitable, Iterable
 from itertools import count
-from typing import TypeVar
 
-from durable_streams_cluster.api.shards import Method, Request, Response, ShardCalls
+from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_proto.slots import SlotMap
 
 CALL_TIMEOUT_S = 10.0
-
-T = TypeVar("T")
 
 
 def other_shards(shards: ShardCalls) -> list[int]:
@@ -26,7 +23,7 @@ def path_on_shard(slots: SlotMap, shard: int, name: str) -> str:
     return next(path for path in paths if slots.shard_of(path) == shard)
 
 
-async def query(
+async def query[Request, Response](
     shards: ShardCalls,
     shard: int,
     method: Method[Request, Response],
@@ -40,7 +37,7 @@ async def query(
         raise Unavailable(f"shard {shard} did not respond: {error}") from error
 
 
-async def gather_or_cancel(awaitables: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_or_cancel[T](awaitables: Iterable[Awaitable[T]]) -> list[T]:
     """Await everything concurrently. On the first error, cancel the rest and raise it."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:

@@ -155,7 +155,7 @@ class Keyring:
         """Return the key that a token's header names, without verifying the token."""
         try:
             key_id = _read_key_id(token)
-        except (jwt.PyJWTError, ValueError):
+        except jwt.PyJWTError, ValueError:
             return None
         if key_id and key_id not in self._keys_by_id:
             # The token was issued on the subscription's shard, which stores a key before it signs with it.

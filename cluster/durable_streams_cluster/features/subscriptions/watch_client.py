@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from contextlib import aclosing
 from itertools import islice
 from random import Random
-from typing import TypeVar
 
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import Unavailable
@@ -26,8 +25,6 @@ MIN_RECONNECT_DELAY_S = 0.05
 MAX_RECONNECT_DELAY_S = 1.0
 PATHS_PER_UPDATE = 200
 """Maximum number of targets, and of paths to refresh, in one call."""
-
-T = TypeVar("T")
 
 
 class _ShardWatch:
@@ -87,7 +84,7 @@ class _ShardWatch:
             del self._targets[target]
             self._queue(target)
 
-    def flush(self, refresh: Iterable[str]) -> "asyncio.Future[bool] | None":
+    def flush(self, refresh: Iterable[str]) -> asyncio.Future[bool] | None:
         """Start a flush and return the future of its success, or None if the shard is known to be unreachable."""
         if self._is_unreachable:
             return None
@@ -164,7 +161,7 @@ class _ShardWatch:
                 raise Unavailable(f"the node of shard {self._shard} that now receives calls does not have the watch")
 
 
-def _take(queue: OrderedDict[T, None]) -> list[T]:
+def _take[T](queue: OrderedDict[T, None]) -> list[T]:
     return [queue.popitem(last=False)[0] for _ in range(min(len(queue), PATHS_PER_UPDATE))]
 
 
@@ -248,7 +245,7 @@ class WatchClient:
         return by_shard
 
 
-async def _wait(flushes: "list[asyncio.Future[bool] | None]") -> bool:
+async def _wait(flushes: list[asyncio.Future[bool] | None]) -> bool:
     if started := [flush for flush in flushes if flush is not None]:
         await asyncio.wait(started, timeout=FLUSH_TIMEOUT_S)
     return all(flush is not None and flush.done() and flush.result() for flush in flushes)

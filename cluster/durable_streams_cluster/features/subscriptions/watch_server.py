@@ -135,7 +135,7 @@ class WatchServer:
         await self._pacer.acquire(watch.owner, len(request.targets))
         return True
 
-    async def _serve_watch(self, request: OpenWatch) -> AsyncGenerator[Notices, None]:
+    async def _serve_watch(self, request: OpenWatch) -> AsyncGenerator[Notices]:
         await self._group.read_barrier()  # A new watch must not report older states than the previous one did.
         epoch = self._epoch()
         watch = self._watches[request.watch_id] = _Watch(request.owner)

@@ -31,7 +31,7 @@ class WebhookClient:
         target = self._get_allowlist().match(url)
         return target.host if target is not None else ""
 
-    def _get_allowlist(self) -> "Allowlist":
+    def _get_allowlist(self) -> Allowlist:
         if self._allowlist is None:
             from durable_streams_cluster.egress import allowlist
 

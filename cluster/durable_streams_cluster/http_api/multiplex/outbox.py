@@ -8,7 +8,6 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
-from typing import TypeVar
 
 import msgspec
 
@@ -28,8 +27,6 @@ LIVE_TURNS = 8
 """Number of pages for streams at the tail that are loaded concurrently."""
 TURN_TIMEOUT_S = 0.1
 """Time after which a blocked read, for example on a shard that is down, passes its turn on."""
-
-T = TypeVar("T")
 
 
 def encode_event(name: str, label: str, fields: object) -> bytes:
@@ -92,7 +89,7 @@ class Outbox:
         self.add(encode_event(name, label, fields))
         await self._wait_while(lambda: self.is_full)
 
-    async def read_in_turn(self, read: Callable[[int], Awaitable[T]], *, is_catching_up: bool) -> T:
+    async def read_in_turn[T](self, read: Callable[[int], Awaitable[T]], *, is_catching_up: bool) -> T:
         """Wait for a turn to load a page, and return the result of calling ``read`` with the page size.
 
         Streams that are catching up wait until everything has been sent, so they cannot fill the outbox.

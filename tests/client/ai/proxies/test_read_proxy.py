@@ -89,7 +89,7 @@ class FailingTransport(httpx.AsyncBaseTransport):
         return httpx.Response(200, headers=headers, stream=self.Body(self))
 
     class Body(httpx.AsyncByteStream):
-        def __init__(self, node: "FailingTransport") -> None:
+        def __init__(self, node: FailingTransport) -> None:
             self.node = node
 
         async def __aiter__(self) -> AsyncIterator[bytes]:

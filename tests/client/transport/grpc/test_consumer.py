@@ -40,7 +40,7 @@ async def test_page_costs_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
         tasks = []
         create_task = asyncio.create_task
 
-        def record_task(coroutine: Any, **options: Any) -> "asyncio.Task[Any]":
+        def record_task(coroutine: Any, **options: Any) -> asyncio.Task[Any]:
             tasks.append(coroutine)
             return create_task(coroutine, **options)
 

@@ -48,7 +48,7 @@ class ScriptedCall:
         self.responses: asyncio.Queue[Any] = asyncio.Queue()
         self.requests: list[Any] = []
 
-    def start(self, *_: object, **__: object) -> "ScriptedCall":
+    def start(self, *_: object, **__: object) -> ScriptedCall:
         return self
 
     def respond_after(self, delay_s: float, response: object) -> None:

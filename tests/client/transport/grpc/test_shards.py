@@ -42,7 +42,7 @@ class FakeShards(FakeCluster):
         self.table = RoutingTable(["seed"])
         self.pool = WriterPool(self.table, lambda routes: Writer(routes, self._stub, tuple, lambda: 0.5))  # type: ignore[arg-type]
 
-    def append(self, shard: int, body: bytes, seq: int | None = None, timeout_s: float = 30.0) -> "asyncio.Future[Any]":
+    def append(self, shard: int, body: bytes, seq: int | None = None, timeout_s: float = 30.0) -> asyncio.Future[Any]:
         batch = ProducerBatch("me", 0, seq) if seq is not None else None
         request = AppendRequest(PATHS[shard], body, "text/plain", producer=batch)
         return self.pool.writer_for(request.path).send(request, timeout_s)
@@ -157,7 +157,7 @@ async def test_handover_keeps_deadline(timeout_s: float, connect_s: float) -> No
 
 
 @pytest.mark.parametrize("code", [pb.Error.UNAVAILABLE, pb.Error.OVERLOADED], ids=pb.Error.Code.Name)
-async def test_failing_shard_does_not_pause_others(code: "pb.Error.Code.ValueType") -> None:
+async def test_failing_shard_does_not_pause_others(code: pb.Error.Code.ValueType) -> None:
     async with fake_shards() as shards:
         stalled = [shards.append(0, b"rejected"), shards.append(0, b"unanswered")]
         await run_until_idle()

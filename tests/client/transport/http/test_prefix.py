@@ -36,7 +36,7 @@ class ShortResponses:
     async def watch_prefix(self, prefix: str, offset: str, known: Any, emit: Any) -> None:
         await PrefixRead(prefix, known, emit, self._send).run(offset)
 
-    async def _send(self, body: bytes) -> AsyncGenerator[Event, None]:
+    async def _send(self, body: bytes) -> AsyncGenerator[Event]:
         self.body_sizes.append(len(body))
         request = json.loads(body)
         for prefix in request["prefixes"]:

@@ -39,12 +39,12 @@ class FakeResponse:
         """The number of chunks that have been read."""
         self._chunks: asyncio.Queue[bytes | UpstreamError | None] = asyncio.Queue()
 
-    def emit(self, *chunks: bytes) -> "FakeResponse":
+    def emit(self, *chunks: bytes) -> FakeResponse:
         for chunk in chunks:
             self._chunks.put_nowait(chunk)
         return self
 
-    def end(self) -> "FakeResponse":
+    def end(self) -> FakeResponse:
         self._chunks.put_nowait(None)
         return self
 

@@ -30,7 +30,7 @@ JSON = "application/json"
 class _FakeSender:
     """Webhook sender that allows only ``WEBHOOK_URL`` and passes requests to the harness."""
 
-    def __init__(self, node: "SubscriptionNode") -> None:
+    def __init__(self, node: SubscriptionNode) -> None:
         self.post = node.receive_webhook
 
     def is_allowed(self, url: str) -> bool:

@@ -327,10 +327,10 @@ async def test_truncated_read_keeps_the_stream_that_lags_most_on_any_shard(monke
         await cluster.subscribe()
         for path in cluster.paths:
             await cluster.write(path, 1)
-        for count, path in enumerate(cluster.paths, start=1):
-            await cluster.write(path, int("1" * count))
+        for size, path in enumerate(cluster.paths, start=1):
+            await cluster.write(path, int("1" * size))
             _, info = await cluster.request("read")
-            assert [(stream["path"], stream["backlog_bytes"]) for stream in info["streams"]] == [(path, 1 + count)]
+            assert [(stream["path"], stream["backlog_bytes"]) for stream in info["streams"]] == [(path, 1 + size)]
 
 
 async def test_backlog_is_a_lower_bound_while_a_shard_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:

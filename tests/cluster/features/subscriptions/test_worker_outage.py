@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -38,7 +38,6 @@ from tests.cluster.features.subscriptions.test_sharding import HOME, Cluster, ru
 
 pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
 
-T = TypeVar("T")
 PRINCIPAL = OnBehalfOf(UNRESTRICTED_PRINCIPAL.scopes.texts, None)
 
 
@@ -88,7 +87,7 @@ class DirectTransport:
         assert isinstance(page, interface.Page)
         return Page(tuple(page.bodies), str(page.start), str(page.next), page.up_to_date, page.closed, JSON)
 
-    async def follow(self, path: str, offset: str, *_: Any) -> AsyncGenerator[Page, None]:
+    async def follow(self, path: str, offset: str, *_: Any) -> AsyncGenerator[Page]:
         while True:
             await asyncio.sleep(0.1)
             if (page := await self.read(path, offset)).bodies:
@@ -96,7 +95,7 @@ class DirectTransport:
                 yield page
 
 
-async def _call(request: Awaitable[T], timeout_s: float | None) -> T:
+async def _call[T](request: Awaitable[T], timeout_s: float | None) -> T:
     try:
         return await asyncio.wait_for(request, timeout_s)
     except (Unavailable, TimeoutError) as error:
