@@ -34,7 +34,7 @@ _MODULES_BY_PACKAGE = {
     COMMON: "parsing",
     PROTO: "lib0 messages proxy_headers scopes slots",
     CLIENT: "errors types",
-    f"{CLIENT}._internal": "encoding json_text lengths lines retry tenants urls",
+    f"{CLIENT}._internal": "encoding json_text lengths lines offsets retry tenants urls",
     f"{CLIENT}.cli": "admin_output argtypes records",
     f"{CLIENT}.transport": "http.codec",
     f"{CLIENT}.yjs": "updates",

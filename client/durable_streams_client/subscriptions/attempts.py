@@ -122,7 +122,7 @@ class StreamAttempts:
 
     @property
     def must_run_alone(self) -> bool:
-        """Whether the next attempt decides if the message kills its worker, so that no other may run beside it."""
+        """Whether the next attempt decides if the message kills its worker, and must therefore run alone."""
         return self.was_lost and self._checkpoint.failures == self._isolation_failures
 
     @property

@@ -128,6 +128,9 @@ def _split(page: Page, bodies: Sequence[bytes]) -> Iterator[Page]:
             after_cr = has_grpc_fields and is_text and bodies[index - 1].endswith(b"\r") and body.startswith(b"\n")
         remaining_bytes -= len(body)
         next_offset = advance(offset, len(body))
+        lag_bytes = page.lag_bytes
+        if lag_bytes is not None and remaining_bytes:
+            lag_bytes = lag_bytes + remaining_bytes if has_grpc_fields else None
         yield replace(
             page,
             bodies=(body,),
@@ -135,7 +138,7 @@ def _split(page: Page, bodies: Sequence[bytes]) -> Iterator[Page]:
             next_offset=next_offset,
             up_to_date=page.up_to_date and not remaining_bytes,
             closed=page.closed and not remaining_bytes,
-            lag_bytes=None if page.lag_bytes is None else page.lag_bytes + remaining_bytes,
+            lag_bytes=lag_bytes,
             after_cr=after_cr,
         )
         offset = next_offset

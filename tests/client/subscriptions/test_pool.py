@@ -258,13 +258,13 @@ async def test_messages_of_lost_worker_get_freed_slots_before_other_subscription
 @pytest.mark.parametrize(
     ("max_attempts", "failures", "error", "outcome"),
     [
-        (1, 0, "", "beside others"),
+        (1, 0, "", "concurrent"),
         (1, 1, WORKER_LOST, "alone"),
         (1, 2, WORKER_LOST, "dead letter"),
-        (5, 2, WORKER_LOST, "beside others"),
+        (5, 2, WORKER_LOST, "concurrent"),
         (5, 3, WORKER_LOST, "alone"),
         (5, 4, WORKER_LOST, "dead letter"),
-        (5, 4, "ValueError", "alone"),  # The lost attempt ran beside others, so its crash proves nothing.
+        (5, 4, "ValueError", "alone"),  # The lost attempt ran concurrently, so its crash proves nothing.
     ],
     ids=lambda value: str(value)[:13],
 )
@@ -281,7 +281,7 @@ async def test_crash_rule_applies_to_whole_worker(max_attempts, failures, error,
         assert len(pool.ended - {"a/0"}) == 8
         assert stream.checkpoint.dead_letters == (outcome == "dead letter")
         assert ("a/0" in pool.ended) == (outcome != "dead letter")
-        assert has_company == (outcome == "beside others")
+        assert has_company == (outcome == "concurrent")
 
 
 @pytest.mark.slow

@@ -55,7 +55,10 @@ async def drain(subscription, on_work=None, concurrency=1):
 
 @pytest.mark.parametrize(
     ("content_type", "bodies"),
-    [(JSON, [b'{"a": "\xc3\xa9,"}', b" [[1, 2]] ", b"{\n}"] * 8), ("text/plain", [b"a\r", b"\nb", b","] * 8)],
+    [
+        (JSON, [b'{"a": "\xc3\xa9,"}', b" [[1, 2]] ", b"{\n}", b"[ 1 ]", b"\t2\n"] * 5),
+        ("text/plain", [b"a\r", b"\nb", b",", b" c "] * 6),
+    ],
 )
 async def test_delivers_pages_of_single_reads_without_a_read_for_each(target, content_type, bodies):
     async with Client(target) as client:
@@ -105,7 +108,7 @@ async def test_delivers_no_trimmed_append(target):
 
         async def trim(work):
             if work.data == NUMBERS[3]:
-                await stream.trim(head)
+                await stream.trim(before=head)
 
         assert [work.data for work in await drain(subscription, trim)] == NUMBERS[:4] + NUMBERS[20:]
 

@@ -7,7 +7,7 @@ import pytest
 
 from durable_streams_client import Client, WorkItem
 from durable_streams_client.subscriptions.webhooks import Wake
-from durable_streams_client.types import StreamAck
+from durable_streams_client.types import AckResult, StreamAck
 from tests.cluster.features.subscriptions.harness import respond_accepted, subscription_node, webhook_spec
 
 pytestmark = pytest.mark.loop("virtual")
@@ -22,8 +22,9 @@ async def test_slow_handler_keeps_short_lease(is_duration_omitted: bool, monkeyp
         await asyncio.sleep(1)
         ((_, _, payload),) = node.deliveries
 
-        async def send_ack(_lease: Any, acks: list[StreamAck], _timeout_s: float, *, done: bool) -> None:
+        async def send_ack(_lease: Any, acks: list[StreamAck], _timeout_s: float, *, done: bool) -> AckResult:
             await node.ack(payload, done=done, acks=[{"stream": ack.path, "offset": ack.offset} for ack in acks])
+            return AckResult(has_pending=False, is_confirmed=False)
 
         async def handle(_work: WorkItem) -> None:
             await asyncio.sleep(20)

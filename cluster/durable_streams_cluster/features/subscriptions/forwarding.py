@@ -67,7 +67,7 @@ CREATE = Method(
 )
 GET = Method("subscriptions.get", tuple[str, OnBehalfOf], _Reply[SubscriptionInfo])
 LIST = Method("subscriptions.list", tuple[OnBehalfOf], _Reply[list[SubscriptionInfo]])
-"""It has no brief form, so it measures up to ``MAX_BACKLOG_LOOKUPS`` streams."""
+"""A forwarded listing has no brief form, so it measures up to ``MAX_BACKLOG_LOOKUPS`` streams."""
 LAST_STREAM_ID = Method("subscriptions.last-stream-id", tuple[str], _Reply[int])
 DELETE = Method("subscriptions.delete", tuple[str, OnBehalfOf, int], _Reply[None])
 LINK = Method("subscriptions.link", tuple[str, list[str], OnBehalfOf], _Reply[None])

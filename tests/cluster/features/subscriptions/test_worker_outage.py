@@ -10,11 +10,18 @@ from uuid import uuid4
 import pytest
 
 from durable_streams_client import RetryPolicy, Worker, WorkItem
-from durable_streams_client.errors import ClaimedError, NoWorkError, UnavailableError, WorkLostError
+from durable_streams_client.errors import (
+    ClaimedError,
+    NoWorkError,
+    StreamNotFoundError,
+    UnavailableError,
+    WorkLostError,
+)
 from durable_streams_client.subscriptions.turns import Handler
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.types import (
     NOW,
+    AckResult,
     AppendRequest,
     AppendResult,
     CreateRequest,
@@ -32,6 +39,7 @@ from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.streams import offsets
+from durable_streams_cluster.streams.commands import Delete, Trim
 from tests.client.fake_transport import make_client
 from tests.cluster.features.subscriptions.harness import JSON
 from tests.cluster.features.subscriptions.test_sharding import HOME, Cluster, running_cluster
@@ -66,8 +74,8 @@ class DirectTransport:
     def shard_of(self, path: str) -> int:
         return 0
 
-    async def get(self, name: str, timeout_s: float) -> SubscriptionInfo:
-        return await _call(self._node.api.get(name, PRINCIPAL), timeout_s)
+    async def get(self, name: str, timeout_s: float, *, is_brief: bool = False) -> SubscriptionInfo:
+        return await _call(self._node.api.get(name, PRINCIPAL, is_brief=is_brief), timeout_s)
 
     async def claim(self, name: str, worker: str, idempotency_key: str, timeout_s: float) -> SubscriptionLeaseGrant:
         if self.is_cut:
@@ -76,16 +84,21 @@ class DirectTransport:
 
     async def ack(
         self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], timeout_s: float, *, done: bool
-    ) -> bool:
+    ) -> AckResult:
         if self.is_cut:
             raise UnavailableError("no route")
-        return await _call(self._node.api.ack(lease, acks, uuid4().hex, done=done), timeout_s)
+        result = await _call(self._node.api.ack(lease, acks, uuid4().hex, done=done), timeout_s)
+        return AckResult(has_pending=result and done, is_confirmed=result and not done)
 
-    async def read(self, path: str, offset: str, *_: Any) -> Page:
+    async def read(self, path: str, offset: str, max_bytes: int = 0, *_: Any) -> Page:
         at = interface.OffsetSentinel(offset) if offset in ("-1", NOW) else offsets.parse(offset)
-        page = await _call(self._node.streams.read(path, at, max_bytes=1), None)
-        assert isinstance(page, interface.Page)
+        page = await _call(self._node.streams.read(path, at, max_bytes=max_bytes or 1), None)
+        if not isinstance(page, interface.Page):
+            raise StreamNotFoundError(str(page))
         return Page(tuple(page.bodies), str(page.start), str(page.next), page.up_to_date, page.closed, JSON)
+
+    async def split_page(self, path: str, page: Page, timeout_s: float) -> Sequence[bytes]:
+        return page.bodies
 
     async def follow(self, path: str, offset: str, *_: Any) -> AsyncGenerator[Page]:
         while True:
@@ -197,7 +210,7 @@ async def test_backs_off_if_server_stores_no_checkpoints(monkeypatch: pytest.Mon
 
     async def send_offsets(
         self: DirectTransport, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], timeout_s: float, *, done: bool
-    ) -> bool:
+    ) -> AckResult:
         return await send(self, lease, [StreamAck(ack.path, ack.offset) for ack in acks], timeout_s, done=done)
 
     monkeypatch.setattr(DirectTransport, "ack", send_offsets)
@@ -323,3 +336,31 @@ async def test_rejects_invalid_checkpoint(fields: dict[str, Any]) -> None:
         await cluster.write(cluster.paths[0], 0)
         acks = [{"stream": cluster.paths[0], "offset": "-1", **fields}]
         assert (await cluster.ack(await cluster.claim(), {}, acks=acks))[0] == 400
+
+
+@pytest.mark.parametrize("shard", [HOME, (HOME + 1) % 3])
+@pytest.mark.parametrize(("change", "expected"), [("delete", []), ("recreate", [50, 51]), ("trim", [18, 19])])
+async def test_delivers_no_removed_append_that_was_read_ahead(shard: int, change: str, expected: list[int]) -> None:
+    async with running_cluster() as cluster:
+        path = cluster.paths[shard]
+        streams = cluster.nodes[shard].streams
+        await cluster.subscribe()
+        for number in range(10, 18):
+            await cluster.write(path, number)
+        head = offsets.parse(await cluster.nodes[shard].tail(path))
+        for number in (18, 19):
+            await cluster.write(path, number)
+        seen: list[int] = []
+
+        async def handle(work: WorkItem) -> None:
+            seen.extend(work.json())
+            if seen != [10, 11, 12]:
+                return
+            await streams.submit(Trim(path, None, head.position, head.generation) if change == "trim" else Delete(path))
+            if change == "recreate":
+                for number in expected:
+                    await cluster.write(path, number)
+
+        async with running_worker(cluster, handle):
+            await asyncio.sleep(10)
+        assert seen == [10, 11, 12, *expected]
