@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.14"
       - run: pip install 'pip-audit>=2.10,<3'
       - run: pip-audit --strict --no-deps --disable-pip --requirement "$PINS"
         env:
@@ -40,7 +40,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v6
         with:
-          node-version: 22
+          node-version: 26
           package-manager-cache: false
       # The package has no dependencies of its own. Its lock file pins the peers and the build tools.
       - run: npm audit --package-lock-only

@@ -17,18 +17,11 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
-    strategy:
-      fail-fast: false
-      matrix:
-        # The oldest and the newest supported version. The Nightly workflow tests the others.
-        python-version: ["3.11", "3.14"]
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-        with:
-          python-version: ${{ matrix.python-version }}
       - run: make workflows
       - run: make test
 
@@ -41,7 +34,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       # This tier creates network namespaces and installs packages. sudo resets PATH.
-      - run: sudo env "PATH=$PATH" "PYTHON=$PYTHON" make test-integration
+      - run: sudo env "PATH=$PATH" make test-integration
 
   image:
     runs-on: ubuntu-24.04

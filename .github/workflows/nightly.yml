@@ -46,7 +46,7 @@ jobs:
         shell: bash # Enables pipefail.
         timeout-minutes: 85 # Leaves time to save the log of a part that hangs.
         run: |
-          sudo env "PATH=$PATH" "PYTHON=$PYTHON" make test-nightly PART="$NIGHTLY_PART" 2>&1 |
+          sudo env "PATH=$PATH" make test-nightly PART="$NIGHTLY_PART" 2>&1 |
             tee "$RUNNER_TEMP/$NIGHTLY_PART.log"
         env:
           NIGHTLY_PART: ${{ matrix.part }}
@@ -56,20 +56,3 @@ jobs:
         with:
           name: nightly-${{ matrix.part }}-attempt-${{ github.run_attempt }}
           path: ${{ runner.temp }}/${{ matrix.part }}.log
-
-  python:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 20
-    strategy:
-      fail-fast: false
-      matrix:
-        # The supported versions that the CI workflow does not test.
-        python-version: ["3.12", "3.13"]
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-      - uses: ./.github/actions/setup
-        with:
-          python-version: ${{ matrix.python-version }}
-      - run: make test

@@ -88,10 +88,9 @@ jobs:
       - uses: actions/download-artifact@v7
         with:
           name: release
-      # Trusted publishing needs npm 11.5.1 or later, which Node.js 22 does not include.
       - uses: actions/setup-node@v6
         with:
-          node-version: 24
+          node-version: 26
           package-manager-cache: false
       - run: npm publish ./build/npm/*.tgz
 
