@@ -89,7 +89,7 @@ function failFirstHead() {
 /** Return a stream's messages as soon as there are at least `count`. */
 async function read(path, count = 1) {
   const messages = [];
-  for (let offset = "-1"; messages.length < count; ) {
+  for (let offset = "-1"; messages.length < count;) {
     const page = await cluster.request("GET", path, { query: { offset, live: "long-poll" } });
     if (page.status === 200) messages.push(...(await page.json()));
     if (page.headers.has("stream-closed")) break;
