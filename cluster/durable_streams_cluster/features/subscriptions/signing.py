@@ -65,6 +65,9 @@ class Key:
         thumbprint = hashlib.sha256(json.dumps(public_jwk(public_key), separators=(",", ":"), sort_keys=True).encode())
         self.id = f"ds_{base64url(thumbprint.digest())[:22]}"
         self.published = SigningKey(self.id, public_key)
+        jwk = public_jwk(public_key)
+        self._public_jwk = jwt.PyJWK(jwk, ALGORITHM)
+        self._private_jwk = jwt.PyJWK(jwk | {"d": base64url(stored.secret)}, ALGORITHM)
         self._decode_cached = lru_cache(MAX_CACHED_TOKENS)(self._decode)
 
     def sign_webhook(self, body: bytes, now_s: int) -> str:
@@ -75,7 +78,7 @@ class Key:
     def issue_token(self, subscription: str, generation: int, expires_s: int) -> str:
         """Issue a worker token for one wake. ``expires_s`` is Unix time."""
         claims = {"sub": subscription, "generation": generation, "exp": expires_s}
-        return jwt.encode(claims, self._private, ALGORITHM, {"kid": self.id})
+        return jwt.encode(claims, self._private_jwk, ALGORITHM, {"kid": self.id})
 
     def verify(self, token: str, now_s: int) -> tuple[str, int]:
         """Return the subscription and the generation of a worker token.
@@ -92,7 +95,7 @@ class Key:
         # PyJWT would read the system clock, so the caller checks the expiry.
         options: Any = dict.fromkeys(("verify_exp", "verify_nbf", "verify_iat"), False)
         try:
-            claims: Mapping[str, Any] = jwt.decode(token, self._private.public_key(), [ALGORITHM], options)
+            claims: Mapping[str, Any] = jwt.decode(token, self._public_jwk, [ALGORITHM], options)
             return str(claims["sub"]), int(claims["generation"]), int(claims["exp"])
         except (jwt.PyJWTError, KeyError, TypeError) as error:
             raise ValueError("the worker token was not issued by this cluster") from error
