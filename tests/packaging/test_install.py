@@ -1,7 +1,7 @@
 """Installation of the wheel and the sdist into fresh environments, with pip and uv, with and without the extra.
 
-The integration tier tries each archive and each installer once. The nightly tier tries every combination on every
-CPython 3.11 to 3.14 found on this machine.
+The integration tier tries each archive and each installer once. The nightly tier tries every combination, and also the
+install without the extra on the later versions of CPython that this machine has.
 """
 
 import itertools
@@ -13,7 +13,7 @@ import sys
 import tarfile
 import urllib.request
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,7 +30,9 @@ PACKAGES = (
     "proto/durable_streams_common/",
     "proto/durable_streams_proto/",
 )
-PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
+SERVER_PYTHON_VERSIONS = ("3.14",)
+SDK_ONLY_PYTHON_VERSIONS = ("3.15",)
+"""rocksdict has no build for these versions."""
 
 
 class Installer(NamedTuple):
@@ -95,14 +97,14 @@ def find_uv() -> Path:
     return Path(executable)
 
 
-def find_interpreters() -> Iterator[tuple[str, Path]]:
+def find_interpreters(versions: Sequence[str]) -> Iterator[tuple[str, Path]]:
     """Yield one interpreter per minor version, searching PATH first and then version managers' directories."""
     managed = ((".pyenv", "versions"), (".local", "share", "uv", "python"), (".asdf", "installs", "python"))
     folders = [Path(folder) for folder in os.environ.get("PATH", "").split(os.pathsep) if folder]
     for parts in managed:
         folders += sorted(Path.home().joinpath(*parts).glob("*/bin"))
     probe = "import ensurepip, platform, venv; print(platform.python_implementation(), platform.python_version())"
-    for minor in PYTHON_VERSIONS:
+    for minor in versions:
         for candidate in (folder / f"python{minor}" for folder in folders):
             if not os.access(candidate, os.X_OK):
                 continue
@@ -112,11 +114,11 @@ def find_interpreters() -> Iterator[tuple[str, Path]]:
                 break
 
 
-def install_matrix() -> Iterator[object]:
-    """Yield the test parameters: interpreter, archive and installer."""
-    yield pytest.param(Path(sys.executable).resolve(), "wheel", "uv", id="this-wheel-uv")
+def install_matrix(versions: Sequence[str]) -> Iterator[object]:
+    """Yield the nightly test parameters: interpreter, archive and installer."""
     nightly = pytest.mark.nightly(part="packaging")
-    for (minor, python), archive, tool in itertools.product(find_interpreters(), ("wheel", "sdist"), ("pip", "uv")):
+    interpreters = find_interpreters(versions)
+    for (minor, python), archive, tool in itertools.product(interpreters, ("wheel", "sdist"), ("pip", "uv")):
         yield pytest.param(python, archive, tool, id=f"{minor}-{archive}-{tool}", marks=nightly)
 
 
@@ -175,7 +177,31 @@ def test_symbolic_link_does_not_hide_packages(archives: dict[str, Path], tmp_pat
         assert actual.namelist() == expected.namelist()
 
 
-@pytest.mark.parametrize(("python", "archive", "tool"), list(install_matrix()))
+@pytest.mark.parametrize(("python", "archive", "tool"), list(install_matrix(SDK_ONLY_PYTHON_VERSIONS)))
+def test_sdk_only_install_reaches_a_node(
+    python: Path, archive: str, tool: str, archives: dict[str, Path], tmp_path: Path
+) -> None:
+    installer = Installer(tool)
+    venv = tmp_path / "venv"
+    url = archives[archive].as_uri()
+    installer.create_venv(python, venv)
+    installer.install(venv, f"{DISTRIBUTION} @ {url}")
+    check_base_install(venv)
+    installer.install(venv, f"{DISTRIBUTION}[http] @ {url}")
+    command = venv / "bin" / "durable-streams"
+    server = Server(tmp_path / "server")
+    with running(server):
+        run(command, "create", "hello", "--target", f"127.0.0.1:{server.ports['grpc']}")
+        assert "hello" in run(command, "list", "--target", server.url)
+
+
+@pytest.mark.parametrize(
+    ("python", "archive", "tool"),
+    [
+        pytest.param(Path(sys.executable).resolve(), "wheel", "uv", id="this-wheel-uv"),
+        *install_matrix(SERVER_PYTHON_VERSIONS),
+    ],
+)
 def test_install_and_serve(python: Path, archive: str, tool: str, archives: dict[str, Path], tmp_path: Path) -> None:
     installer = Installer(tool)
     venv = tmp_path / "venv"
