@@ -6,7 +6,7 @@ PLAIN_HTTP_BROWSERS = [
     {"accept-language": "*", "accept-encoding": "gzip, deflate", "user-agent": "Deno/2.9.6"},  # A page imitates Deno.
 ]
 OTHER_CLIENTS = [
-    {"accept-language": "*", "accept-encoding": "gzip, deflate", "sec-fetch-mode": "cors"},  # Node.js 20
+    {"accept-language": "*", "accept-encoding": "gzip, deflate", "sec-fetch-mode": "cors"},  # Node.js 26
     {"accept-language": "*", "accept-encoding": "gzip,br"},  # Deno 2.9
     {"accept-encoding": "gzip, deflate, br, zstd"},  # Bun 1.5
     {"accept-encoding": "identity"},

@@ -52,7 +52,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
         """Wait for the worker threads in real time.
 
-        Since Python 3.12, ``asyncio.Runner`` passes a timeout, which would expire at once in virtual time.
+        ``asyncio.Runner`` passes a timeout, which would expire at once in virtual time.
         """
         await super().shutdown_default_executor()
 

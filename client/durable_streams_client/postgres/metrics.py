@@ -144,11 +144,7 @@ async def start_ops_server(host: str, port: int, collector: SyncCollector, statu
                 return HTTPStatus.NOT_FOUND, b"not found; try /metrics, /livez or /readyz\n"
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Python 3.11 logs a traceback if a handler is cancelled at shutdown.
-        with (
-            contextlib.closing(writer),
-            contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError),
-        ):
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
             async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                 method, _, rest = (await reader.readuntil(b"\r\n\r\n")).partition(b" ")
             code, body = respond(rest.partition(b" ")[0].partition(b"?")[0])

@@ -49,9 +49,7 @@ async function listen(context, respond) {
   return { cluster: new Cluster({ url: `http://127.0.0.1:${server.address().port}` }), sockets };
 }
 
-const NEEDS_POOL = { skip: !process.getBuiltinModule && "the connection pool needs Node.js 20.16 or later" };
-
-test("reuses the connection after a HEAD request", NEEDS_POOL, async (context) => {
+test("reuses the connection after a HEAD request", async (context) => {
   const { cluster, sockets } = await listen(context, (socket) => socket.write("HTTP/1.1 200 OK\r\n\r\n"));
   for (let count = 0; count < 3; count++) await cluster.request("HEAD", "s");
   assert.equal(sockets.length, 1);

@@ -1,7 +1,7 @@
 """A private certificate authority (CA) for clusters that have none. The current time is always an argument.
 
 All certificates carry key identifiers, and the CA certificate also declares its key usage (RFC 5280 4.2.1.1 to
-4.2.1.3). Python 3.13 and later reject certificates without these extensions.
+4.2.1.3). Python's default TLS context rejects certificates without these extensions.
 """
 
 import ipaddress

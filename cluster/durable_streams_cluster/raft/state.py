@@ -28,7 +28,7 @@ class Role(Enum):
 
 
 LEADER: Final = Role.LEADER
-"""Every step compares the role several times, and CPython 3.11 is slow to look up an enum member."""
+"""Every step compares the role several times, and a global is faster to look up than an enum member."""
 
 
 class RaftConfig(msgspec.Struct, frozen=True):

@@ -34,9 +34,6 @@ _DEPTH_CHANGES = bytes(_NONZERO_DEPTH_CHANGES.get(byte, 0) for byte in range(256
 #
 # Invalid JSON may contain an unterminated string. It matches to the end of the input, because searching for its end
 # from each of its quotes would take quadratic time.
-#
-# A possessively repeated group must never fail partway. Python 3.11.2 then resumes after the partial match, so nodes
-# with different Python versions would split at different positions.
 _STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?'
 _TOP_LEVEL_TEXT = rb'[^"\[\]{},]*+(?:%b[^"\[\]{},]*+)*+' % _STRING
 _NESTED_TEXT = rb'[^"\[\]{}]*+(?:%b[^"\[\]{}]*+)*+' % _STRING

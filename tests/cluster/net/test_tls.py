@@ -44,7 +44,6 @@ async def serving(certificates: TlsReloader, limits: Limits | None = None) -> As
 
 def client_context(ca: CertificateAuthority, name: str | None = None) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=ca.ca)
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # The default from Python 3.13 on.
     if name is not None:
         files = ca.files(name)
         context.load_cert_chain(files.certificate, files.key)

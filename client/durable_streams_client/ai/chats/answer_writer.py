@@ -135,7 +135,6 @@ class ResponseWriter:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _wait_for_tasks(self, timeout_s: float) -> None:
-        # Ctrl-C cancels the calling task. In such a task, `asyncio.timeout` raises CancelledError before Python 3.11.3.
         deadline_s = loop_time() + timeout_s
         while self._tasks:  # A request that is in progress can start another response.
             _, pending = await asyncio.wait(self._tasks, timeout=deadline_s - loop_time())

@@ -320,7 +320,7 @@ class _Reader:
 def _check_depth(value: object, depth: int = 0) -> None:
     """Enforce ``MAX_DEPTH`` on a decoded JSON value.
 
-    The parser's own limit is unsuitable. Python 3.11 stops at about 1,000 levels, and 3.14 only when the stack is full.
+    The parser's own limit is unsuitable, because it depends on the size of the stack.
     """
     if depth > MAX_DEPTH:
         raise ValueError(_TOO_DEEP)

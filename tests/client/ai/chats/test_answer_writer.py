@@ -115,7 +115,7 @@ async def test_shutdown_waits_5_seconds_for_hanging_on_finish(backend: type[Help
 
 @both_backends
 async def test_cancelled_application_stores_failure_before_it_exits(backend: type[Helper]) -> None:
-    """Ctrl-C cancels the task that holds the backend. In Python 3.11.2, a timeout in that task ended its shutdown."""
+    """Ctrl-C cancels the task that holds the backend."""
     async with virtual_time_client() as client:
 
         async def serve() -> None:
