@@ -81,7 +81,7 @@ def open_single_node(config: Config) -> NodeStorage[Kv]:
     except BaseException:
         opened.kv.close()
         raise
-    return opened._replace(stored_identity=stored_identity)
+    return replace(opened, stored_identity=stored_identity)
 
 
 def _check_single_node(config: Config, kv: Kv, stored_identity: StoredIdentity) -> None:
