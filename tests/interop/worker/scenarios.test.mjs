@@ -269,6 +269,26 @@ test("a pool serves old and new subscriptions, skips false events, and measures 
   assert.deepEqual([...queries], ["?brief=true"]);
 });
 
+test("a pool follows its wake stream while a shard that is down fails the listing", async () => {
+  const wakeStream = "wakes/unlisted";
+  await subscribe("unlisted", { wakeStream });
+  const stop = new AbortController();
+  function failListing(target, init) {
+    if (!target.pathname.endsWith("/__ds/subscriptions")) return fetch(target, init);
+    return new Response(null, { status: 503, headers: { "Retry-After": "60" } });
+  }
+  const degraded = new server.Cluster({ url, signingKey, fetch: failListing });
+  const warnings = [];
+  function onWarning(message) {
+    warnings.push(message);
+    if (warnings.length === 1) append("unlisted/a", "new");
+    else stop.abort();
+  }
+  await server.runWorkerPool(degraded, wakeStream, () => stop.abort("served"), { onWarning, signal: stop.signal });
+  assert.equal(stop.signal.reason, "served");
+  assert.deepEqual(warnings, ["cannot list subscriptions; waiting for wake events"]);
+});
+
 test("a pool fails if its wake stream is missing or invalid", async () => {
   const run = (wakeStream) => server.runWorkerPool(cluster, wakeStream, () => {});
   await assert.rejects(run("wakes/missing"), { status: 404 });

@@ -3,10 +3,10 @@ import { sleep } from "../../connection/abort.js";
 import { ClusterError } from "../cluster.js";
 import { encodePath } from "../paths.js";
 import { OwnerRotation } from "./owner-rotation.js";
-import { BRIEF, isPermanent, listSubscriptions, PAUSE_MS, subscriptionUrl } from "./requests.js";
+import { BRIEF, isPermanent, listSubscriptions, PAUSE_MS, REQUEST_TIMEOUT_MS, subscriptionUrl } from "./requests.js";
 
-/** An idle worker checks for work after this time without a response from the wake stream. */
-const POLL_INTERVAL_MS = 30_000;
+/** A worker polls after this time without a response from the wake stream. It exceeds the default long-poll timeout. */
+const POLL_INTERVAL_MS = 35_000;
 const OWNER_LOOKUP_TIMEOUT_MS = 2000;
 /** The pause after a lookup of owners, as a multiple of its duration. It bounds the share of time that lookups take. */
 const OWNER_LOOKUP_PAUSE_FACTOR = 4;
@@ -122,13 +122,16 @@ export class Candidates {
   async #poll(signal) {
     if (this.onlySubscription !== undefined) return this.add(this.onlySubscription);
     try {
-      const listing = await listSubscriptions(this.#cluster, { signal });
+      const listing = await listSubscriptions(this.#cluster, { signal, timeoutMs: REQUEST_TIMEOUT_MS });
       this.rotation.update(listing);
       for (const { id, wake_stream, pending } of listing) {
         if (pending && wake_stream === this.#wakeStream) this.add(id);
       }
     } catch (error) {
-      if (!(error instanceof ClusterError && NO_LISTING_STATUSES.includes(error.status))) throw error;
+      if (!(error instanceof ClusterError)) throw error;
+      // A listing needs every shard. The events announce the work of the others, and the server repeats them.
+      if (error.isTemporary) this.#warn("cannot list subscriptions; waiting for wake events", error);
+      else if (!NO_LISTING_STATUSES.includes(error.status)) throw error;
     }
   }
 
