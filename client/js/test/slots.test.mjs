@@ -1,6 +1,7 @@
 // The rules by which claims share a worker's slots, with a fake cluster and in virtual time.
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { ClusterError } from "../server/cluster.js";
 import { Append } from "../server/subscriptions/appends.js";
 import { Claim } from "../server/subscriptions/claim.js";
 import { resolveOptions } from "../server/subscriptions/options.js";
@@ -10,10 +11,15 @@ import { SlotAllocator } from "../server/subscriptions/slots.js";
 const WORKER_LOST = "WorkerLost: the worker crashed, hung or was disconnected during the attempt";
 const LEASE_MS = 30_000;
 const encode = (value) => new TextEncoder().encode(JSON.stringify(value));
-const PAGE = { headers: { "content-type": "application/json", "stream-next-offset": "1" }, body: encode([1]) };
+const HEADERS = { "content-type": "application/json", "stream-next-offset": "1" };
 const settle = () => new Promise(setImmediate);
 
-/** A stream with one message. */
+/** Return the append of a stream. It has two messages if the path ends in "pair", and otherwise one. */
+function read(path) {
+  return encode(path.endsWith("pair") ? [1, 2] : [1]);
+}
+
+/** A stream with one append. */
 function pending(path, checkpoint) {
   return { path, acked_offset: "0", tail_offset: "1", checkpoint };
 }
@@ -24,7 +30,15 @@ function backlog(id, count) {
 
 /** A stream whose worker was lost during an attempt. */
 function lost(path, failures = 0, error = "") {
-  return pending(path, { checksum: new Append(PAGE.headers, PAGE.body).checksum, running: true, failures, error });
+  return pending(path, { checksum: new Append(HEADERS, read(path)).checksum, running: true, failures, error });
+}
+
+function failAtOnce() {
+  throw new ClusterError("overloaded", { status: 503, code: "unavailable" });
+}
+
+function failAtTimeout(_, { attemptTimeoutMs }) {
+  return new Promise((_, reject) => setTimeout(reject, attemptTimeoutMs));
 }
 
 /** A worker whose runs last until the test finishes them. */
@@ -40,7 +54,8 @@ class Worker {
   released = [];
   deadLetters = [];
   reviewCount = 0;
-  isIsolated = false;
+  /** Receives the body and the options of each acknowledgement, and can delay or fail it. */
+  onAck = () => {};
 
   constructor(t, options) {
     t.mock.timers.enable({ apis: ["setTimeout"] });
@@ -67,7 +82,7 @@ class Worker {
   async hold(subscription, streams) {
     const cluster = {
       urlOf: (path) => `http://localhost/${path}`,
-      send: (method, _, options) => this.#send(subscription, method, options),
+      send: (method, path, options) => this.#send(subscription, method, path, options),
       request: async (method, path) => method === "POST" && this.deadLetters.push(path),
     };
     const handler = (work) => this.#handle(work);
@@ -100,10 +115,11 @@ class Worker {
     }).then(() => this.#finishers.delete(path));
   }
 
-  async #send(subscription, method, options) {
-    if (method !== "POST") return PAGE;
-    if (this.isIsolated) await new Promise((_, reject) => setTimeout(reject, options.attemptTimeoutMs));
-    if (JSON.parse(options.body).done) this.released.push(subscription);
+  async #send(subscription, method, path, options) {
+    if (method !== "POST") return { headers: HEADERS, body: read(path) };
+    const body = JSON.parse(options.body);
+    await this.onAck(body, options);
+    if (body.done) this.released.push(subscription);
     return { body: encode({ next_wake: false }) };
   }
 }
@@ -193,6 +209,7 @@ for (const [maxAttempts, failures, error, outcome] of [
     await worker.hold("b", backlog("b", 1));
     await worker.hold("a", [lost("a/0", failures, error)]);
     if (outcome === "never") {
+      await worker.finish("b/0");
       while (worker.deadLetters.length === 0 && !worker.running.includes("a/0")) await settle();
       assert.deepEqual(worker.deadLetters, ["a/0.dead-letters/a"]);
     } else if (outcome === "beside others") {
@@ -208,21 +225,63 @@ for (const [maxAttempts, failures, error, outcome] of [
   });
 }
 
-test("the claim of a long run is repeated every two seconds", async (t) => {
+test("a message that must run alone precedes the other lost messages", async (t) => {
+  const worker = new Worker(t, { concurrency: 2, maxAttempts: 1 });
+  await worker.hold("a", [lost("a/0"), lost("a/alone", 1, WORKER_LOST)]);
+  assert.deepEqual(worker.running, ["a/alone"]);
+});
+
+test("the message after one that has run alone runs beside others", async (t) => {
+  const worker = new Worker(t, { concurrency: 2, maxAttempts: 1 });
+  await worker.hold("a", [lost("a/pair", 1, WORKER_LOST), pending("a/0")]);
+  await worker.finish("a/pair");
+  assert.deepEqual(worker.running, ["a/0", "a/pair"]);
+});
+
+test("a claim that gets no slot is released at once", async (t) => {
+  const worker = new Worker(t, { concurrency: 2, maxAttempts: 1 });
+  await worker.hold("a", [lost("a/0", 1, WORKER_LOST)]);
+  await worker.hold("b", backlog("b", 1));
+  assert.deepEqual([worker.running, worker.released], [["a/0"], ["b"]]);
+});
+
+test("a failed request cancels no other run", async (t) => {
+  const worker = new Worker(t, { concurrency: 3 });
+  await worker.hold("a", backlog("a", 2));
+  worker.onAck = failAtOnce;
+  await worker.finish("a/1");
+  await worker.advance(LEASE_MS / 2);
+  assert.deepEqual(worker.running, ["a/0"]);
+});
+
+test("the claim of a long run is repeated every two seconds, and sooner after a turn has ended", async (t) => {
   const worker = new Worker(t, { concurrency: 2 });
-  await worker.hold("a", backlog("a", 1));
+  await worker.hold("a", backlog("a", 2));
   await worker.advance(10_000);
   worker.reviewCount = 0;
   await worker.advance(20_000);
   assert.equal(worker.reviewCount, 10);
+  await worker.finish("a/1");
+  await worker.advance(500);
+  assert.equal(worker.reviewCount, 11);
 });
 
 test("an isolated worker aborts its run when the lease expires", async (t) => {
   const worker = new Worker(t, { concurrency: 1 });
   await worker.hold("a", backlog("a", 1));
-  worker.isIsolated = true;
+  worker.onAck = failAtTimeout;
   await worker.advance(LEASE_MS - 100);
   assert.deepEqual(worker.running, ["a/0"]);
   await worker.advance(100);
+  assert.deepEqual(worker.running, []);
+});
+
+test("a worker aborts its run if the lease would expire before the next heartbeat", async (t) => {
+  const worker = new Worker(t, { concurrency: 1 });
+  await worker.hold("a", backlog("a", 1));
+  worker.onAck = () => new Promise((resolve) => setTimeout(resolve, 300)).then(failAtOnce);
+  await worker.advance(LEASE_MS - 1000);
+  assert.deepEqual(worker.running, ["a/0"]);
+  await worker.advance(1000);
   assert.deepEqual(worker.running, []);
 });
