@@ -95,7 +95,7 @@ def check_writer_state(node: FixtureNode) -> None:
 def check_revocation_and_quota(node: FixtureNode) -> None:
     def read_as(subject: str) -> int:
         claims = {"iss": tokens.ISSUER, "sub": subject, "iat": 1, "exp": 2**34, "scope": "read:*"}
-        with node.http(jwt.encode(claims, SIGNING_KEY)) as http:
+        with node.http(jwt.encode(claims, jwt.Key.load(SIGNING_KEY, "HS256"))) as http:
             return http.get("/v1/stream/text").status_code
 
     # A process answers 503 until it has read the revocation list.

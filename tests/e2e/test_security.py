@@ -98,7 +98,7 @@ class SecuritySetup:
 
     def _sign(self, kid: str, key: Any) -> str:
         claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": "ann", "exp": 1 << 33}
-        return jwt.encode(claims, key, "RS256", {"kid": kid})
+        return jwt.encode(claims, jwt.Key.load(key, "RS256"), headers={"kid": kid})
 
     def _wait_until_accepted(self, token: str) -> None:
         ssl_context = ssl.create_default_context(cafile=self.tls.ca)

@@ -45,7 +45,9 @@ def static_token_table(name: str) -> str:
 
 
 def shared_secret_token(scopes: list[str]) -> str:
-    return jwt.encode({"iss": ISSUER, "aud": AUDIENCE, "exp": NEVER_S, "streams": scopes}, SIGNING_KEY, "HS256")
+    return jwt.encode(
+        {"iss": ISSUER, "aud": AUDIENCE, "exp": NEVER_S, "streams": scopes}, jwt.Key.load(SIGNING_KEY, "HS256")
+    )
 
 
 def mutual_tls_values() -> dict[str, Any]:

@@ -167,7 +167,7 @@ def _verify_signature(
         try:
             return jwt.decode(
                 token,
-                key,
+                jwt.Key.load(key, SYMMETRIC_ALGORITHM) if issuer.secrets else key,
                 [SYMMETRIC_ALGORITHM] if issuer.secrets else [header["alg"]],
                 options,  # type: ignore[arg-type]
                 audience=issuer.audience or None,

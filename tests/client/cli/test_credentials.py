@@ -36,7 +36,7 @@ def test_mints_operator_token_from_auth_file(tmp_path: Path) -> None:
     file = tmp_path / "auth.toml"
     file.write_text(f'[signing]\nkeys = ["{KEY}", "another"]')
     token = resolve(AUTH_FILE=str(file)).token()
-    assert "admin" in jwt.decode(token, KEY, ["HS256"])["scope"].split()
+    assert "admin" in jwt.decode(token, jwt.Key.load(KEY, "HS256"))["scope"].split()
 
 
 @pytest.mark.parametrize("target", ["a.example:4438", "https://a.example/v1", "127.0.0.1.example:1", "10.0.0.1:4438"])

@@ -24,7 +24,7 @@ SEEDS = [os.environ.get("YJS_SEED", "1"), os.environ.get("YJS_SEEDS", "5")]
 
 def mint_expired_token() -> str:
     claims = jwt.decode(tokens.mint(KEY, all="*"), options={"verify_signature": False})
-    return jwt.encode(claims | {"iat": claims["iat"] - 7200, "exp": claims["iat"] - 3600}, KEY)
+    return jwt.encode(claims | {"iat": claims["iat"] - 7200, "exp": claims["iat"] - 3600}, jwt.Key.load(KEY, "HS256"))
 
 
 @pytest.mark.parametrize("max_append_mib", [4, pytest.param(16, marks=pytest.mark.nightly(part="browser"))])

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.admin.shards import STATUS_TIMEOUT_S, RemoteShard, ShardAdmin, list_unused_prefixes
-from durable_streams_cluster.api.shards import Method, Request, Response
+from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown
 from durable_streams_cluster.routing.calls import SingleShardCalls
@@ -29,7 +29,7 @@ class HangingCalls(SingleShardCalls):
         super().__init__()
         self.slots = SlotMap.even(2)
 
-    async def call(
+    async def call[Request, Response](
         self, shard: int, method: Method[Request, Response], request: Request, *, timeout_s: float
     ) -> Response:
         await asyncio.sleep(timeout_s)

@@ -70,4 +70,5 @@ def external_token(key: Any = RSA, algorithm: str = "RS256", kid: str | None = "
 
 
 def _sign(claims: dict[str, Any], key: Any, algorithm: str, headers: dict[str, Any] | None = None) -> str:
-    return jwt.encode({name: value for name, value in claims.items() if value is not None}, key, algorithm, headers)
+    payload = {name: value for name, value in claims.items() if value is not None}
+    return jwt.encode(payload, None if key is None else jwt.Key.load(key, algorithm), algorithm, headers)

@@ -119,7 +119,9 @@ class Tenant:
     def __init__(self, endpoint: Endpoint, name: str) -> None:
         self._endpoint = endpoint
         self.name = name
-        self.token = jwt.encode({"iss": "test", "aud": "streams", "sub": name, "exp": 1 << 35}, ISSUER_SECRET)
+        self.token = jwt.encode(
+            {"iss": "test", "aud": "streams", "sub": name, "exp": 1 << 35}, jwt.Key.load(ISSUER_SECRET, "HS256")
+        )
         self.stream = f"{name}/s"
         self.payload = b"payload"
         """The data that a request stores."""

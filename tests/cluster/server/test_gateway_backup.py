@@ -48,7 +48,9 @@ from tests.support.server_process import LOOPBACK, Server, free_ports, running
 
 pytestmark = pytest.mark.slow
 
-ADMIN_TOKEN = jwt.encode({"iss": "test", "aud": "streams", "sub": "operator", "exp": 1 << 35}, ISSUER_SECRET)
+ADMIN_TOKEN = jwt.encode(
+    {"iss": "test", "aud": "streams", "sub": "operator", "exp": 1 << 35}, jwt.Key.load(ISSUER_SECRET, "HS256")
+)
 LISTENERS = dict.fromkeys(("http", "grpc", "ops"), f"{LOOPBACK}:0")
 
 

@@ -49,7 +49,9 @@ class Deployment:
     pids: Mapping[str, int]
 
     def access(self, tenant: str) -> Access:
-        token = jwt.encode({"iss": "test", "aud": "streams", "sub": tenant, "exp": 1 << 35}, ISSUER_SECRET)
+        token = jwt.encode(
+            {"iss": "test", "aud": "streams", "sub": tenant, "exp": 1 << 35}, jwt.Key.load(ISSUER_SECRET, "HS256")
+        )
         return Access(self.http_port, self.grpc_port, tenant, f"Bearer {token}")
 
     def terms(self) -> list[float]:

@@ -45,7 +45,7 @@ class Server:
         claims = {"iss": issuer, "sub": subject, "scope": scope, "iat": int(self.now_s() + skew_s), "exp": 1 << 35}
         if issuer != tokens.ISSUER:
             claims["aud"] = "streams"
-        return Credentials(jwt.encode(claims, SIGNING_KEY))
+        return Credentials(jwt.encode(claims, jwt.Key.load(SIGNING_KEY, "HS256")))
 
     async def log_in(self, issuer: str, skew_s: float = 0, subject: str = "ann") -> Principal:
         return await self.auth.authenticate(self.issue(issuer, skew_s, subject))

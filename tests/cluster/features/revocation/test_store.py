@@ -43,7 +43,7 @@ class Processes:
 
     async def log_in(self, subject: str, scope: str = "read:*", **claims: Any) -> Principal:
         claims = {"iss": tokens.ISSUER, "sub": subject, "scope": scope, "exp": 1 << 35, **claims}
-        return await self.auth.authenticate(Credentials(jwt.encode(claims, SIGNING_KEY)))
+        return await self.auth.authenticate(Credentials(jwt.encode(claims, jwt.Key.load(SIGNING_KEY, "HS256"))))
 
     async def revoke(self, subject: str, cutoff_s: float | None = None) -> None:
         if cutoff_s is None:
