@@ -9,6 +9,12 @@ from durable_streams_client.subscriptions.attempts import StreamAttempts, WorkIt
 from durable_streams_client.subscriptions.scheduler import TURN_S, Review, StreamScheduler
 from durable_streams_client.transport.clock import loop_time
 
+MIN_TURN_MESSAGES = 16
+"""The number of messages for which a turn may exceed ``TURN_S``, unless its handler has used that time.
+
+A turn can cost a claim and a release. On a slow server, shorter turns would add that load to every message.
+"""
+
 Handler = Callable[[WorkItem], Awaitable[object]]
 
 
@@ -138,10 +144,16 @@ class TurnRunner:
     async def _serve(self, turn: Turn) -> None:
         stream = turn.stream
         ends_s = loop_time() + TURN_S
+        handler_s = 0.0
+        message_count = 0
         while stream.path in self._lease.remaining:
             if work := await stream.start():
+                started_s = loop_time()
                 await self._call_handler(stream, work)
-            if turn.is_alone or loop_time() >= ends_s:
+                handler_s += loop_time() - started_s
+            message_count += 1
+            is_used_up = message_count >= MIN_TURN_MESSAGES and loop_time() >= ends_s
+            if turn.is_alone or is_used_up or handler_s >= TURN_S:
                 break
         await self._lease.flush(stream.path)
 

@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import json
 import random
 import zlib
 from collections import Counter
+from itertools import groupby
 from typing import NamedTuple
 
 import pytest
@@ -196,6 +198,25 @@ async def test_claim_of_long_run_is_repeated_every_two_seconds(monkeypatch):
         monkeypatch.setattr(transport, "claim", lambda *arguments: claims.append(1) or claim(*arguments))
         await asyncio.sleep(20)
         assert 9 <= len(claims) <= 10
+
+
+@pytest.mark.parametrize(("duration_s", "turn_length"), [(0, 16), (0.15, 2)])
+async def test_slow_server_does_not_shorten_turns(duration_s, turn_length, monkeypatch):
+    async with running_pool() as pool:
+        await pool.subscribe("a", "b")
+        for tenant in "ab":
+            await pool.submit(tenant, json.dumps([duration_s] * 32).encode())
+        pool.add_worker(1)
+        transport = pool.clients[0].session.transport.subscriptions
+        ack = transport.ack
+
+        async def ack_slowly(*arguments, done):
+            await asyncio.sleep(0.3)
+            return await ack(*arguments, done=done)
+
+        monkeypatch.setattr(transport, "ack", ack_slowly)
+        await pool.wait_until(lambda: len(pool.starts) == 64)
+        assert {len(list(turn)) for _, turn in groupby(start.path for start in pool.starts)} == {turn_length}
 
 
 async def test_failed_request_cancels_no_other_run(monkeypatch):
