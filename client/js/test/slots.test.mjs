@@ -14,9 +14,9 @@ const encode = (value) => new TextEncoder().encode(JSON.stringify(value));
 const HEADERS = { "content-type": "application/json", "stream-next-offset": "1" };
 const settle = () => new Promise(setImmediate);
 
-/** Return the append of a stream. It has two messages if the path ends in "pair", and otherwise one. */
+/** Return the append of a stream. It has 20 messages if the path ends in "batch", and otherwise one. */
 function read(path) {
-  return encode(path.endsWith("pair") ? [1, 2] : [1]);
+  return encode(path.endsWith("batch") ? Array(20).fill(1) : [1]);
 }
 
 /** A stream with one append. */
@@ -195,13 +195,13 @@ test("the messages of a lost worker run first and concurrently", async (t) => {
 });
 
 for (const [maxAttempts, failures, error, outcome] of [
-  [1, 0, "", "beside others"],
+  [1, 0, "", "with others"],
   [1, 1, WORKER_LOST, "alone"],
   [1, 2, WORKER_LOST, "never"],
-  [5, 2, WORKER_LOST, "beside others"],
+  [5, 2, WORKER_LOST, "with others"],
   [5, 3, WORKER_LOST, "alone"],
   [5, 4, WORKER_LOST, "never"],
-  [5, 4, "RangeError", "alone"], // The lost attempt ran beside others, so its crash proves nothing.
+  [5, 4, "RangeError", "alone"], // The lost attempt ran with others, so its crash proves nothing.
 ]) {
   const history = `${failures} of ${maxAttempts} failures (${error.slice(0, 10)}) and a crash`;
   test(`after ${history}, a message runs ${outcome}`, async (t) => {
@@ -212,7 +212,7 @@ for (const [maxAttempts, failures, error, outcome] of [
       await worker.finish("b/0");
       while (worker.deadLetters.length === 0 && !worker.running.includes("a/0")) await settle();
       assert.deepEqual(worker.deadLetters, ["a/0.dead-letters/a"]);
-    } else if (outcome === "beside others") {
+    } else if (outcome === "with others") {
       assert.deepEqual(worker.running, ["b/0", "a/0"]);
     } else {
       await worker.announce("c");
@@ -231,11 +231,32 @@ test("a message that must run alone precedes the other lost messages", async (t)
   assert.deepEqual(worker.running, ["a/alone"]);
 });
 
-test("the message after one that has run alone runs beside others", async (t) => {
+test("the message after one that has run alone runs with others", async (t) => {
   const worker = new Worker(t, { concurrency: 2, maxAttempts: 1 });
-  await worker.hold("a", [lost("a/pair", 1, WORKER_LOST), pending("a/0")]);
-  await worker.finish("a/pair");
-  assert.deepEqual(worker.running, ["a/0", "a/pair"]);
+  await worker.hold("a", [lost("a/batch", 1, WORKER_LOST), pending("a/0")]);
+  await worker.finish("a/batch");
+  assert.deepEqual(worker.running, ["a/0", "a/batch"]);
+});
+
+test("a turn ends when its handler has used a quarter of a second", async (t) => {
+  const worker = new Worker(t, { concurrency: 1 });
+  await worker.hold("a", [pending("a/batch"), pending("a/0")]);
+  await worker.advance(300);
+  await worker.finish("a/batch");
+  assert.deepEqual(worker.running, ["a/0"]);
+});
+
+test("a turn has 16 messages even if the server is slow", async (t) => {
+  const worker = new Worker(t, { concurrency: 1 });
+  worker.onAck = () => new Promise((resolve) => setTimeout(resolve, 300));
+  await worker.hold("a", [pending("a/batch"), pending("a/0")]);
+  for (let count = 0; count < 16; count++) {
+    await worker.advance(300);
+    assert.deepEqual(worker.running, ["a/batch"]);
+    await worker.finish("a/batch");
+  }
+  await worker.advance(600);
+  assert.deepEqual(worker.running, ["a/0"]);
 });
 
 test("a claim that gets no slot is released at once", async (t) => {

@@ -20,6 +20,11 @@ import { Append, writeDeadLetter } from "./appends.js";
 
 /** The time after which a stream starts no further message while other streams wait. */
 const TURN_MS = 250;
+/**
+ * The number of messages for which a turn may exceed `TURN_MS`, unless its handler has used that time. A turn can cost
+ * a claim and a release. On a slow server, shorter turns would add that load to every message.
+ */
+const MIN_TURN_MESSAGES = 16;
 const MAX_DELAY_MS = 600_000;
 /** The backoff of a stream whose next append is lost, or is in a bucket that is unavailable. */
 const UNREADABLE_BACKOFF_MS = 60_000;
@@ -57,6 +62,8 @@ export class StreamAttempts {
   #tail;
   /** @type {Cursor} */
   #cursor;
+  /** The time that the handler has used in the current turn. */
+  #handlerMs = 0;
 
   /**
    * @param {import("./claim.js").Claim} claim
@@ -113,10 +120,12 @@ export class StreamAttempts {
     const isAlone = this.mustRunAlone;
     let append = this.#hasWork ? await this.#readAppend() : undefined;
     const endMs = performance.now() + TURN_MS;
-    while (append && !this.#claim.signal.aborted) {
+    this.#handlerMs = 0;
+    for (let count = 1; append && !this.#claim.signal.aborted; count++) {
       const offset = this.#cursor.offset;
       await this.#processMessage(append);
-      if (!this.#hasWork || isAlone || performance.now() >= endMs) break;
+      const isUsedUp = count >= MIN_TURN_MESSAGES && performance.now() >= endMs;
+      if (!this.#hasWork || isAlone || isUsedUp || this.#handlerMs >= TURN_MS) break;
       if (this.#cursor.offset !== offset) append = await this.#readAppend();
     }
     if (this.#claim.unsent.has(this.path)) await this.#claim.store(this.path, this.#cursor);
@@ -178,9 +187,11 @@ export class StreamAttempts {
       }, options.timeoutMs);
     });
     this.#claim.attempts.add(controller);
+    const startMs = performance.now();
     try {
       await Promise.race([timeout, handler(work)]);
     } finally {
+      this.#handlerMs += performance.now() - startMs;
       clearTimeout(timer);
       this.#claim.attempts.delete(controller);
     }

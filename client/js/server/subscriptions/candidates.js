@@ -61,7 +61,7 @@ export class Candidates {
    * Add candidates until the signal is aborted.
    * @param {() => void} onFound Called when there may be new candidates.
    * @param {AbortSignal} signal
-   * @throws {ClusterError} The cluster has rejected a request for good.
+   * @throws {ClusterError} The cluster has rejected a request permanently.
    */
   async search(onFound, signal) {
     while (!signal.aborted) {

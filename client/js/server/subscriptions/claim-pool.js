@@ -55,7 +55,7 @@ export class ClaimPool {
     this.#slots = new SlotAllocator(this.#options.concurrency, this.#candidates.rotation, unclaimed);
   }
 
-  /** Serve claims until the signal is aborted or a request is rejected for good, and then release them. */
+  /** Serve claims until the signal is aborted or a request fails permanently, and then release them. */
   async run() {
     const stop = () => this.#stop(this.#signal?.reason);
     if (this.#signal?.aborted) return;
