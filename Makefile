@@ -239,7 +239,7 @@ nightly-monitoring: dev ## Alert rules and the dashboard, against Prometheus
 	@$(REQUIRE) promtool=prometheus
 	$(NIGHTLY) -n 2
 
-nightly-containers: dev ## Build the image; start the Compose file from it
+nightly-containers: dev ## Build the image; start the Compose file from it; needs micromamba
 	@$(REQUIRE) $(IMAGE_BUILDER) $(NETNS)
 	$(NIGHTLY)
 

@@ -2,10 +2,9 @@
 #
 # Behind a corporate proxy, pass the pip configuration and CA bundle as build secrets, which stay out of the image:
 #   make image ARGS="--secret id=pip,src=/etc/pip.conf --secret id=ca,src=/etc/ssl/certs/ca-certificates.crt"
-ARG BASE=docker.io/library/debian:12.11-slim
+ARG BASE=docker.io/library/python:3.14-slim-trixie
 
 FROM ${BASE} AS build
-RUN apt-get update && apt-get install -y --no-install-recommends python3 python3-venv
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY cluster cluster
@@ -18,7 +17,7 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf \
     python3 -m venv /opt/durable-streams && \
     /opt/durable-streams/bin/pip install --no-cache-dir --disable-pip-version-check \
         --constraint cluster/constraints.txt '.[cluster,http,otel,postgres,s3]' && \
-    /opt/durable-streams/bin/pip uninstall --yes --quiet pip setuptools && \
+    /opt/durable-streams/bin/pip uninstall --yes --quiet pip && \
     # Keep only the AWS service definitions for S3 and for obtaining credentials.
     find /opt/durable-streams/lib/python3*/site-packages/botocore/data -mindepth 1 -maxdepth 1 -type d \
         ! -name s3 ! -name sts ! -name sso ! -name sso-oidc -exec rm -rf {} +
@@ -31,9 +30,8 @@ LABEL org.opencontainers.image.title="durable-streams" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
-RUN apt-get update && \
-    apt-get install -y --no-install-recommends python3 ca-certificates && \
-    rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log && \
+# The base image has no bytecode for the standard library, so every process would compile it again.
+RUN python3 -m compileall -q -x '/(site-packages|test)/' /usr/local/lib/python3.14 && \
     mkdir /data && chown 10001:10001 /data
 COPY --from=build /opt/durable-streams /opt/durable-streams
 ENV PATH=/opt/durable-streams/bin:/usr/local/bin:/usr/bin:/bin \

@@ -1,7 +1,7 @@
 """Helpers that build the container image with ``make image`` and mount its file system.
 
-An image registry is not always reachable, so debootstrap builds the base image. The result matches ``debian:*-slim``,
-except that it also contains documentation.
+An image registry is not always reachable, so the tests build a stand-in for ``python:*-slim``: Debian from debootstrap,
+with conda-forge's Python in ``/usr/local``.
 """
 
 import functools
@@ -47,14 +47,27 @@ def read_base_image_name() -> str:
     return base_line.partition("=")[2]
 
 
+def _install_python(version: str, root: Path) -> None:
+    """Install Python in ``/usr/local`` below ``root``, without bytecode, as in the official image."""
+    prefix = root / "usr" / "local"
+    shutil.rmtree(prefix)  # micromamba refuses an existing directory.
+    options = ["--yes", "--quiet", "--always-copy", "--channel=conda-forge", "--relocate-prefix=/usr/local"]
+    run("micromamba", "create", *options, f"--prefix={prefix}", f"python={version}")
+    for cache in list(prefix.rglob("__pycache__")):
+        shutil.rmtree(cache)
+
+
 def _build_base_image(name: str) -> None:
     STORAGE_DIR.mkdir(parents=True, exist_ok=True)
     options = f'driver = ""\ngraphroot = "{STORAGE_DIR}/graph"\nrunroot = "{STORAGE_DIR}/run"\n'
     (STORAGE_DIR / "storage.conf").write_text(f"[storage]\n{options}")
     if name in run("buildah", "images", "--format", "{{.Name}}:{{.Tag}}").splitlines():
         return
+    python_version, _, debian_release = name.rpartition(":")[2].partition("-slim-")
     with tempfile.TemporaryDirectory() as directory:
-        run("debootstrap", "--variant=minbase", "bookworm", directory)
+        run("debootstrap", "--variant=minbase", "--include=ca-certificates,netbase,tzdata", debian_release, directory)
+        shutil.rmtree(Path(directory, "var/lib/apt/lists"))
+        _install_python(python_version, Path(directory))
         container = run("buildah", "from", "scratch")
         mount_point = run("buildah", "mount", container)
         run("cp", "-a", f"{directory}/.", mount_point)
@@ -67,6 +80,7 @@ def build() -> str:
     """Build the image and return its name."""
     for program in ("buildah", "debootstrap"):
         assert shutil.which(program), f"needs {program}: apt-get install -y {program}"
+    assert shutil.which("micromamba"), "needs micromamba"
     _build_base_image(read_base_image_name())
     secrets = " ".join(f"--secret id={name},src={path}" for name, path in SECRETS.items() if path.exists())
     run("make", "image", f"IMAGE={IMAGE_NAME}", f"ARGS=--pull=never {secrets}")

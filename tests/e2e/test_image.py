@@ -62,6 +62,10 @@ def test_image_has_no_build_leftovers(container: Container) -> None:
     assert (data.st_uid, data.st_gid) == (10001, 10001)
 
 
+def test_standard_library_is_compiled(container: Container) -> None:
+    assert list(container.root.glob("usr/local/lib/python3.14/asyncio/__pycache__/tasks.*.pyc"))
+
+
 def test_image_contains_web_console(container: Container) -> None:
     static = "durable_streams_cluster/features/console/static"
     (installed,) = container.root.glob(f"opt/durable-streams/lib/python3.*/site-packages/{static}")
