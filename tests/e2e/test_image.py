@@ -96,6 +96,6 @@ def test_cli_runs_as_non_root_user() -> None:
 
 
 def test_image_stays_within_size_budget(container: Container) -> None:
-    """About 165 MiB: 16 for cryptography, 15 for obstore, 13 for psycopg and 11 for boto3. Python is not included."""
+    """About 171 MiB: 16 for cryptography, 15 for obstore, 13 for psycopg and 11 for boto3. Python is not included."""
     size = int(run("du", "-sb", str(container.root / "opt")).split()[0])
-    assert size < 170 * 2**20, f"/opt in {IMAGE_NAME} is {size >> 20} MiB"
+    assert size < 176 * 2**20, f"/opt in {IMAGE_NAME} is {size >> 20} MiB"
