@@ -48,7 +48,7 @@ class Tls:
         contents = [None if path is None else read_pem(path) for path in (ca, self.key, self.certificate)]
         return contents[0], contents[1], contents[2]
 
-    def for_grpc(self) -> grpc.ChannelCredentials:
+    def for_grpc(self) -> "grpc.ChannelCredentials":  # noqa: UP037 (introspection)
         """Load the files as gRPC credentials.
 
         Returns:

@@ -134,6 +134,8 @@ async def test_node_keeps_serving_after_failed_checkpoint(tmp_path: Path) -> Non
 
 
 async def test_removes_leftover_checkpoint_at_startup(tmp_path: Path) -> None:
+    async with checkpoint_service(tmp_path):
+        pass
     (tmp_path / "checkpoint" / "db").mkdir(parents=True)
     async with checkpoint_service(tmp_path):
         assert not (tmp_path / "checkpoint").exists()

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+from annotationlib import Format
 from collections.abc import Callable
 from pathlib import Path
 
@@ -45,7 +46,7 @@ SERVICES = (streams_pb2.DESCRIPTOR.services_by_name["Streams"], admin_pb2.DESCRI
     ],
 )
 def test_authenticator_is_a_required_keyword_argument(constructor: Callable[..., object], name: str) -> None:
-    parameter = inspect.signature(constructor).parameters[name]
+    parameter = inspect.signature(constructor, annotation_format=Format.STRING).parameters[name]
     assert (parameter.kind, parameter.default) == (parameter.KEYWORD_ONLY, parameter.empty)
 
 

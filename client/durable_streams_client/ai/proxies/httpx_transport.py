@@ -70,7 +70,7 @@ class DurableTransport(_Transport):
         proxy_url: str,
         secret: str,
         *,
-        transport: httpx.AsyncBaseTransport | httpx2.AsyncBaseTransport | None = None,
+        transport: "httpx.AsyncBaseTransport | httpx2.AsyncBaseTransport | None" = None,  # noqa: UP037 (introspection)
     ) -> None:
         """Configure the transport. Connections are opened on first use.
 
