@@ -869,7 +869,7 @@ class Stream(_blocking.Stream):
         return Attempt(self.loop, self.loop.call(lambda: self.inner.attempt(lease_s=lease_s, retry_on=retry_on)))
 
     def follow_job(self, *, resume: JobState | None = None) -> Iterator[JobState]:
-        """Follow a job that is written with ``attempt``, until its stream is closed.
+        """Follow a job that is written with ``attempt``, until it ends.
 
         Args:
             resume: A state that an earlier call has yielded. Defaults to the start of the latest attempt.
@@ -885,7 +885,7 @@ class Stream(_blocking.Stream):
         yield from self.loop.iterate(self.inner.follow_job(resume=resume))
 
     def follow_log(self, *, lines: int | None = 200) -> Iterator[LogUpdate]:
-        """Read the end of the log that a job's latest attempt has written, and follow it until the stream is closed.
+        """Read the end of the log that a job's latest attempt has written, and follow it until the job ends.
 
         Args:
             lines: The number of existing lines to start with. There are fewer if they exceed about 1 MiB. None starts

@@ -124,12 +124,17 @@ def _decode_job_marker(marker_json: str) -> JobInfo:
     return JobInfo(marker["status"], marker["attempt"], marker["reason"])
 
 
+def has_final_marker(job: JobInfo) -> bool:
+    """Return whether a marker has ended a job. The stream of a copy can still be open."""
+    return job.status in ("completed", "failed")
+
+
 def derive_job(job: JobInfo, *, closed: bool, lease_expired: bool) -> JobInfo:
     """Return the status of a job whose last marker has announced ``job``.
 
     ``getJob`` in ``client/js/connection/job.js`` implements the same rule.
     """
-    if not closed or job.status in ("completed", "failed"):
+    if not closed or has_final_marker(job):
         return job
     if lease_expired:
         return JobInfo("failed", job.attempt, "no worker")

@@ -27,12 +27,15 @@ from durable_streams_client.client import Client
 from durable_streams_client.errors import JobEndedError, StreamNotFoundError
 from durable_streams_client.streams.attempt import INCOMPLETE_OUTPUT, Attempt
 from durable_streams_client.streams.job import has_attempt_key
+from durable_streams_client.streams.job_log import fetch_status, has_reached_scan_limit
 from durable_streams_client.streams.process_group import GRACE_PERIOD_S, ProcessGroup
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import JobInfo, is_json
+from durable_streams_client.types import JobInfo, has_final_marker, is_json
 from durable_streams_common.platforms import describe_linux_requirement
 from durable_streams_common.signals import termination_signals
 
+EXIT_JOB_ENDED = 122
+"""Commands rarely exit with this code, whereas xargs, timeout and docker use 123 to 125."""
 EXIT_NOT_EXECUTABLE = 126
 EXIT_COMMAND_NOT_FOUND = 127
 EXIT_SIGNAL_BASE = 128
@@ -56,8 +59,12 @@ examples:
   durable-streams run builds/1 -- make -j4
   durable-streams run builds/2 --ttl 7d --metadata '{"branch": "main"}' -- sh -c 'make && make test'
 
-exit codes: that of COMMAND, 126 not executable, 127 no such command, 128+N signal N,
+exit codes: that of COMMAND, 122 job had already ended, 126 not executable, 127 no such command, 128+N signal N,
   1 cancelled, lease lost, rejected or unreachable, 2 usage error, 4 outcome unknown"""
+_SCAN_LIMIT_WARNING = (
+    "durable-streams: warning: -n reads only about the last 1 MiB, so earlier lines may be missing; "
+    "omit it to print the whole log"
+)
 
 
 def register(root: CommandParser) -> None:
@@ -123,7 +130,7 @@ async def _run(client: Client, options: argparse.Namespace) -> int:
             print_notice(f"durable-streams: warning: {note}")
         return error.returncode if error.returncode > 0 else EXIT_SIGNAL_BASE - error.returncode
     except JobEndedError as error:
-        return _report(str(error), common.EXIT_FAILED)
+        return _report(str(error), common.EXIT_FAILED if attempt.number else EXIT_JOB_ENDED)
     except OSError as error:
         if error.filename != options.command[0]:
             raise
@@ -145,10 +152,10 @@ async def _prepare_stream(stream: Stream, options: argparse.Namespace) -> None:
     refusal = f"cannot run the job {stream.path!r}"
     if not is_json(head.content_type):
         raise ValueError(f"{refusal}: it is a {head.content_type} stream, not a JSON stream; use another path")
-    if head.closed:
-        updates = [update async for update in stream.follow_log(lines=0)]  # HEAD lacks the status of a fork.
+    job = await fetch_status(stream._session, stream.path, head)
+    if head.closed or has_final_marker(job):
         raise JobEndedError(
-            f"{refusal}: it has already ended as {updates[-1].status}. Use another path, or delete the stream first. "
+            f"{refusal}: it has already ended as {job.status}. Use another path, or delete the stream first. "
             "To allow another attempt after a failure, start a job with --retryable"
         )
     if not head.job.attempt:
@@ -250,6 +257,8 @@ async def _logs(client: Client, options: argparse.Namespace) -> int:
     previous = ""
     async for update in stream.follow_log(lines=options.lines):
         job = update
+        if has_reached_scan_limit(update.earlier, options.lines):
+            print_notice(_SCAN_LIMIT_WARNING)
         try:
             await asyncio.to_thread(write_bytes, update.data)
         except BrokenPipeError:

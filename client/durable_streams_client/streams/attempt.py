@@ -55,6 +55,7 @@ from durable_streams_client.types import (
     Page,
     ProducerBatch,
     WriterLease,
+    has_final_marker,
     is_json,
 )
 
@@ -270,7 +271,7 @@ class Attempt:
         # Attempts need stream IDs, which other servers lack. A new client must not drop the job after a proxy's 404.
         self._session.expect_own_server()
         head = await self._session.transport.head(self._stream.path, self._session.timeout(None))
-        if head.closed:
+        if head.closed or has_final_marker(head.job):
             raise JobEndedError(self._describe_end(head.job))
         if not is_json(head.content_type):
             raise ValueError(
@@ -460,7 +461,7 @@ class Attempt:
         self._needs_cause = False
 
     def _describe_end(self, job: JobInfo) -> str:
-        """Return the error message for a job whose stream is closed."""
+        """Return the error message for a job that has ended."""
         if job == JobInfo("failed", self.number, WORKER_LOST):
             return (
                 f"the job {self._stream.path!r} has failed ({WORKER_LOST}): attempt {self.number} lost its lease, "
@@ -525,7 +526,7 @@ def _describe_status(path: str, job: JobInfo) -> str:
     if job.reason == NO_WORKER:
         return f"the job {path!r} has failed ({NO_WORKER}): its stream lease has expired, and its stream is closed"
     reason = f" ({job.reason})" if job.reason else ""
-    return f"the job {path!r} has {job.status}{reason}: its stream is closed"
+    return f"the job {path!r} has {job.status}{reason}"
 
 
 async def _forward[T](source: AsyncIterable[T], items: asyncio.Queue[T]) -> None:

@@ -22,6 +22,7 @@ from durable_streams_client.types import (
     Page,
     ReadBounds,
     derive_job,
+    has_final_marker,
     is_json,
 )
 
@@ -92,21 +93,27 @@ async def find_attempt_start(session: Session, path: str, head: HeadResult) -> O
 
 
 async def fetch_final_status(session: Session, path: str, last: JobInfo) -> JobInfo:
-    """Return the status of a job whose stream is closed, and whose last marker has announced ``last``."""
-    if last.status in ("completed", "failed"):
+    """Return the status of a job that has ended, and whose last marker has announced ``last``."""
+    if has_final_marker(last):
         return last
     return derive_job(last, closed=True, lease_expired=(await head_job(session, path)).lease_expired)
 
 
 async def follow_job(session: Session, stream: StreamHandle, state: JobState | None) -> AsyncGenerator[JobState]:
     """Yield the states of a job. See ``Stream.follow_job``."""
+    tail = START
     if state is None:
         head = await head_job(session, stream.path)
+        tail = head.offset
         state = JobState(offset=await find_attempt_start(session, stream.path, head))
+    elif has_final_marker(state):
+        return
     async with consume(session, stream, state.offset) as pages:
         async for page in pages:
             state = _apply_page(state, page)
             yield state
+            if has_final_marker(state) and state.offset >= tail:
+                return
     final = await fetch_final_status(session, stream.path, state)
     if final.status != state.status:
         yield replace(state, status=final.status, attempt=final.attempt, reason=final.reason)

@@ -23,7 +23,16 @@ from durable_streams_client.streams.job import (
     parse_marker,
 )
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import START, HeadResult, JobInfo, Offset, Page, ReadBounds, derive_job
+from durable_streams_client.types import (
+    START,
+    HeadResult,
+    JobInfo,
+    Offset,
+    Page,
+    ReadBounds,
+    derive_job,
+    has_final_marker,
+)
 
 PART_BYTES = 15 * 1024
 """The most log data in one message."""
@@ -121,6 +130,11 @@ async def read_log(session: Session, path: str, before: LogCursor, lines: int) -
     return LogPage(data[start:], data[start:].decode(errors="replace"), earlier)
 
 
+def has_reached_scan_limit(earlier: LogCursor | None, lines: int | None) -> bool:
+    """Return whether the search for ``lines`` lines that returned ``earlier`` stopped at ``MAX_SCAN_BYTES``."""
+    return bool(lines) and earlier is not None and not earlier.data.endswith(b"\n")
+
+
 async def follow_log(session: Session, stream: StreamHandle, lines: int | None) -> AsyncGenerator[LogUpdate]:
     """Yield the updates of a log. See ``Stream.follow_log``."""
     head = await head_job(session, stream.path)
@@ -130,9 +144,9 @@ async def follow_log(session: Session, stream: StreamHandle, lines: int | None) 
     else:
         offset = head.offset
         existing = await read_log(session, stream.path, LogCursor(offset), lines)
-    is_complete = head.closed and offset == head.offset
+    job = await fetch_status(session, stream.path, head)
+    is_complete = (head.closed or has_final_marker(job)) and offset == head.offset
     decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
-    job = await _fetch_status(session, stream.path, head)
     yield _build_update(job, existing.data, decoder.decode(existing.data, is_complete), existing.earlier, reset=True)
     if is_complete:
         return
@@ -146,6 +160,8 @@ async def follow_log(session: Session, stream: StreamHandle, lines: int | None) 
             job = announced or job
             if announced or data:
                 yield _build_update(job, data, decoder.decode(data), reset=has_attempt_start)
+            if has_final_marker(job) and page.next_offset >= head.offset:
+                break
     final = await fetch_final_status(session, stream.path, job)
     text = decoder.decode(b"", final=True)
     if final != job or text:
@@ -157,7 +173,7 @@ async def _read_before(session: Session, path: str, offset: Offset) -> Page:
     return await session.transport.read(path, START, 0, session.timeout(None), bounds)
 
 
-async def _fetch_status(session: Session, path: str, head: HeadResult) -> JobInfo:
+async def fetch_status(session: Session, path: str, head: HeadResult) -> JobInfo:
     """Return a job's status. If the server reports no marker, as in a fork, take it from the last messages."""
     if head.job_marker_json:
         return head.job

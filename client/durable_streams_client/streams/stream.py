@@ -566,7 +566,7 @@ class Stream:
         return Attempt(self._session, self, lease_s, retry_on)
 
     def follow_job(self, *, resume: JobState | None = None) -> AsyncIterator[JobState]:
-        """Follow a job that is written with ``attempt``, until its stream is closed.
+        """Follow a job that is written with ``attempt``, until it ends.
 
         Args:
             resume: A state that an earlier call has yielded. Defaults to the start of the latest attempt.
@@ -582,7 +582,7 @@ class Stream:
         return shield_items(follow_job(self._session, self, resume))
 
     def follow_log(self, *, lines: int | None = 200) -> AsyncIterator[LogUpdate]:
-        """Read the end of the log that a job's latest attempt has written, and follow it until the stream is closed.
+        """Read the end of the log that a job's latest attempt has written, and follow it until the job ends.
 
         Args:
             lines: The number of existing lines to start with. There are fewer if they exceed about 1 MiB. None starts

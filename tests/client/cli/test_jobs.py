@@ -78,7 +78,7 @@ def test_failure_ends_the_job(path: str, capfdbinary: Capture, command: list[str
     assert call(capfdbinary, "logs", path) == (0, b"", status)
     assert call(capfdbinary, "logs", path, "--exit-status") == (1, b"", status)
     code, out, err = call(capfdbinary, "run", path, "--", "echo", "again")
-    assert (code, out) == (1, b"")
+    assert (code, out) == (122, b"")
     assert b"already ended as failed" in err
 
 
@@ -138,11 +138,44 @@ def test_signal_does_not_wait_for_frozen_cluster() -> None:
         assert runner.returncode == 128 + signal.SIGTERM
 
 
-def test_refusal_names_status_of_closed_fork(path: str, capfdbinary: Capture) -> None:
-    fork = f"{path}-fork"
-    for argv in (["run", path, "--", "true"], ["fork", path, fork], ["close", fork]):
+def test_copy_of_completed_job_has_ended(path: str, tmp_path: Path, capfdbinary: Capture) -> None:
+    file = str(tmp_path / "job.jsonl")
+    for argv in (
+        ["run", path, "--", "echo", "done"],
+        ["export", path, "-f", file],
+        ["import", f"{path}-import", file, "--json"],
+        ["fork", path, f"{path}-open"],
+        ["fork", path, f"{path}-closed"],
+        ["close", f"{path}-closed"],
+    ):
         assert call(capfdbinary, *argv)[0] == 0
-    assert b"already ended as completed" in call(capfdbinary, "run", fork, "--", "true")[2]
+    for copy in (f"{path}-import", f"{path}-open", f"{path}-closed"):
+        code, out, err = call(capfdbinary, "run", copy, "--", "echo", "again")
+        assert (code, out) == (122, b"")
+        assert b"already ended as completed" in err
+        assert call(capfdbinary, "logs", copy, "--exit-status") == (0, b"done\n", b"attempt 1, completed\n")
+
+
+def test_job_that_was_cancelled_before_its_start_has_ended(path: str, capfdbinary: Capture) -> None:
+    for argv in (["create", path, "--json"], ["close", path]):
+        assert call(capfdbinary, *argv)[0] == 0
+    assert call(capfdbinary, "run", path, "--", "echo", "started")[:2] == (122, b"")
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("seq 300000", {0: False, 10: False, 300_000: True}),
+        ("head -c 2000000 /dev/zero | tr '\\0' x", {1: True}),
+        ("seq 3", {3: False, 4: False}),
+    ],
+)
+def test_logs_warns_if_it_omits_requested_lines(
+    path: str, capfdbinary: Capture, script: str, expected: dict[int, bool]
+) -> None:
+    assert call(capfdbinary, "run", path, "--", "sh", "-c", script)[0] == 0
+    warned = {lines: b"may be missing" in call(capfdbinary, "logs", path, "-n", str(lines))[2] for lines in expected}
+    assert warned == expected
 
 
 def test_cancellation_stops_command(path: str, capfdbinary: Capture) -> None:

@@ -1,15 +1,16 @@
 """The markers of a copied job, and the status of a job whose marker the server does not report."""
 
+import asyncio
 import json
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from durable_streams_client import JobInfo, OffsetMismatchError
+from durable_streams_client import JobEndedError, JobInfo, OffsetMismatchError, Stream
 from durable_streams_client.streams.job_copy import MarkerWriter, find_marker_attempt
 from durable_streams_client.types import AppendRequest, AppendResult
-from tests.client.streams.test_attempt import new_job
+from tests.client.streams.test_attempt import final_state, new_job, watch
 from tests.client.streams.test_lease import on_every_route
 
 pytestmark = pytest.mark.loop("virtual")
@@ -87,3 +88,48 @@ async def test_readers_take_an_unreported_status_from_the_messages(
         updates = [update async for update in stream.follow_log(lines=lines)]
         state = [state async for state in stream.follow_job()][-1]
         assert {(job.status, job.attempt, job.reason) for job in [*updates, state]} == {expected}
+
+
+async def read_whole_log(stream: Stream, lines: int | None) -> tuple[str, str]:
+    updates = [update async for update in stream.follow_log(lines=lines)]
+    return updates[-1].status, "".join(update.text for update in updates)
+
+
+@on_every_route
+@pytest.mark.parametrize("is_fork", [False, True])
+async def test_readers_of_an_open_copy_stop_at_the_final_marker(route: str, *, is_fork: bool) -> None:
+    async with new_job(route) as stream, asyncio.timeout(60):
+        markers = MarkerWriter(stream, (await stream.head()).offset)
+        await markers.append(encode(RUNNING), 2)
+        await stream.append({"$attempt": 2, "text": "log"})
+        await stream.append("output")
+        live_log = asyncio.create_task(read_whole_log(stream, 10))
+        live_state = asyncio.create_task(final_state(stream))
+        await asyncio.sleep(1)
+        await markers.append(encode(FAILED), 2)
+        copy = await stream.fork("fork") if is_fork else stream
+        assert await live_log == await read_whole_log(copy, 10) == await read_whole_log(copy, None) == ("failed", "log")
+        assert await live_state == await final_state(copy) == ("failed", 2, ["output"])
+        assert await watch(copy, resume=(await watch(copy))[-1]) == []
+
+
+async def test_open_copy_of_an_ended_job_takes_no_attempt() -> None:
+    async with new_job() as stream:
+        await MarkerWriter(stream, (await stream.head()).offset).append(encode(FAILED), 2)
+        with pytest.raises(JobEndedError, match="has failed"):
+            await stream.attempt().__aenter__()
+        assert (await stream.read_all()).json() == [FAILED]
+
+
+async def test_fork_before_the_final_marker_has_not_ended() -> None:
+    async with new_job() as stream:
+        async with stream.attempt():
+            offset = (await stream.head()).offset
+        fork = await stream.fork("fork", offset=offset)
+        log = asyncio.create_task(read_whole_log(fork, None))
+        state = asyncio.create_task(final_state(fork))
+        await asyncio.sleep(60)
+        await fork.close()
+        assert await log == ("cancelled", "")
+        assert await state == ("cancelled", 1, [])
+        assert (await fork.head()).job.status == "cancelled"
