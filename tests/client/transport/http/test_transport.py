@@ -164,7 +164,8 @@ async def test_retries_failing_token_provider() -> None:
     assert received == ["Bearer fresh"]
 
 
-async def test_close_fails_requests_in_flight() -> None:
+async def test_close_fails_requests_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("durable_streams_client.streams.unflushed.FLUSH_TIMEOUT_S", 0.01)
     requests: list[httpx.Request] = []
 
     async def hang(request: httpx.Request) -> httpx.Response:
@@ -178,7 +179,8 @@ async def test_close_fails_requests_in_flight() -> None:
     appends = [asyncio.ensure_future(stream.append(item)) for item in "ab"]
     flushing = asyncio.ensure_future(producer.flush())
     await wait_until(lambda: len(requests) == 2)
-    await client.aclose()
+    with pytest.raises(e.OutcomeUnknownError, match="final flush"):
+        await client.aclose()
     await asyncio.wait([*appends, flushing, ack])
     assert [type(item.exception()) for item in appends] == [e.OutcomeUnknownError, e.ClientClosedError]
     assert isinstance(flushing.exception(), e.OutcomeUnknownError)
