@@ -36,7 +36,7 @@ def run_tool(name: str, *arguments: str | Path, directory: Path = npm.ROOT) -> N
 def delete_unreachable_declarations(package: Path) -> None:
     """Delete the declaration files that no entry point imports, directly or indirectly."""
     entry_points = [files["types"] for files in npm.read_manifest(package)["exports"].values()]
-    command = [find_tool("tsc"), "--ignoreConfig", "--listFilesOnly", "--module", "nodenext", *entry_points]
+    command = [str(find_tool("tsc")), "--ignoreConfig", "--listFilesOnly", "--module", "nodenext", *entry_points]
     listing = subprocess.check_output(command, cwd=package, env=npm.environment(), text=True)
     reachable = {Path(line).resolve() for line in listing.splitlines()}
     for path in list(package.rglob("*.d.ts")):
