@@ -46,9 +46,9 @@ import { TRANSPORT, Transport } from "./transport.js";
  * @property {(path: string, options?: FollowStreamOptions) => AsyncGenerator<StreamEvent, void, void>} followStream
  *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
  * @property {(path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>} followJob Yields the
- *   state of a job that the Python SDK's `Stream.attempt` writes, after each change. Ends like `followStream`.
+ *   state of a job that the Python SDK's `Stream.attempt` writes, until the job ends. Throws like `followStream`.
  * @property {(path: string, options?: LogOptions) => AsyncGenerator<LogUpdate, void, void>} followLog Yields the status
- *   of a job with the last lines of its latest attempt's log, and then each change. Ends like `followStream`.
+ *   of a job with the last lines of its latest attempt's log, and then each change. Ends like `followJob`.
  * @property {(path: string, before: LogCursor, options?: LogOptions) => Promise<LogPage>} readLog Returns the lines
  *   before the `earlier` of an update or of another page. They belong to the same attempt.
  * @property {(prefix: string, options?: ListOptions) => Promise<Listing>} list Returns one page of the streams whose

@@ -1,6 +1,6 @@
 // The log of a job's attempt, for `followLog` and `readLog`. The Python SDK's `job_log.py` has the same rules.
 
-import { getJob, parseMarker } from "./job.js";
+import { getJob, hasFinalMarker, parseMarker } from "./job.js";
 import { decodeBase64 } from "./sse.js";
 
 /** @import { JobInfo, JobReader } from "./job.js" */
@@ -71,9 +71,9 @@ export async function* followLog(reader, lines = 200) {
     const isWhole = lines === Infinity;
     const offset = isWhole ? await reader.findAttemptStart(head.jobMarker) : head.tail;
     const existing = isWhole ? empty : await readLog(reader, { offset, data: empty.data }, lines);
-    const isComplete = head.closed && offset === head.tail;
     let decoder = createDecoder();
     let job = getJob({ ...head, jobMarker: head.jobMarker ?? (await readLastStatus(reader, head.tail)) });
+    const isComplete = (head.closed || hasFinalMarker(job)) && offset === head.tail;
     yield { ...job, ...existing, text: decoder.decode(existing.data, { stream: !isComplete }), reset: true };
     if (isComplete) return;
     for await (const page of reader.follow(offset)) {
@@ -82,8 +82,10 @@ export async function* followLog(reader, lines = 200) {
       const newStatus = page.offset > head.tail ? announced : undefined;
       if (hasAttemptStart) decoder = createDecoder();
       job = newStatus ?? job;
-      if (!newStatus && data.length === 0) continue;
-      yield { ...job, data, text: decoder.decode(data, { stream: true }), earlier: null, reset: hasAttemptStart };
+      if (newStatus || data.length > 0) {
+        yield { ...job, data, text: decoder.decode(data, { stream: true }), earlier: null, reset: hasAttemptStart };
+      }
+      if (hasFinalMarker(job) && page.offset >= head.tail) break;
     }
     const final = await reader.fetchFinalStatus(job);
     const text = decoder.decode();

@@ -37,14 +37,23 @@ import { EventRead } from "./stream.js";
 const PENDING = { status: "pending", attempt: 0, reason: null };
 
 /**
+ * Return whether a marker has ended a job. The stream of a copy can still be open.
+ * @param {JobInfo} job
+ */
+export function hasFinalMarker({ status }) {
+  return status === "completed" || status === "failed";
+}
+
+/**
  * Return the status of the job in a stream.
  * @param {{closed: boolean, leaseExpired?: boolean, jobMarker?: JobMarker | JobInfo}} stream A stream of a listing, or a
  *   `changed` event.
  * @returns {JobInfo}
  */
 export function getJob({ closed, leaseExpired, jobMarker }) {
-  const { status, attempt, reason } = jobMarker ?? PENDING;
-  if (!closed || status === "completed" || status === "failed") return { status, attempt, reason };
+  const last = jobMarker ?? PENDING;
+  const { status, attempt, reason } = last;
+  if (!closed || hasFinalMarker(last)) return { status, attempt, reason };
   if (leaseExpired) return { status: "failed", attempt, reason: "no worker" };
   return { status: "cancelled", attempt, reason: "stream closed" };
 }
@@ -105,11 +114,11 @@ export class JobReader {
   }
 
   /**
-   * Return the status of a job whose stream is closed.
+   * Return the status of a job that has ended.
    * @param {JobInfo} last The status that its last marker has announced.
    */
   async fetchFinalStatus(last) {
-    if (last.status === "completed" || last.status === "failed") return last;
+    if (hasFinalMarker(last)) return last;
     const { leaseExpired } = await this.head();
     return getJob({ closed: true, leaseExpired, jobMarker: last });
   }
@@ -164,8 +173,11 @@ export class JobReader {
  * @returns {AsyncGenerator<JobState, void, void>}
  */
 export async function* followJob(reader, resume) {
+  if (resume && hasFinalMarker(resume)) return;
   try {
-    const offset = resume?.offset ?? (await reader.findAttemptStart((await reader.head()).jobMarker));
+    const head = resume ? undefined : await reader.head();
+    const offset = resume?.offset ?? (await reader.findAttemptStart(head?.jobMarker));
+    const tail = head?.tail ?? offset;
     let state = resume ?? { ...PENDING, messages: [], offset };
     for await (const page of reader.follow(state.offset)) {
       state = { ...state, messages: [...state.messages], offset: page.offset };
@@ -177,6 +189,7 @@ export async function* followJob(reader, resume) {
         else if ("output" in message) state.messages.push(message.output);
       }
       yield state;
+      if (hasFinalMarker(state) && state.offset >= tail) return;
     }
     const final = await reader.fetchFinalStatus(state);
     if (final.status !== state.status) yield { ...state, ...final };

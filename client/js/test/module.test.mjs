@@ -1090,3 +1090,44 @@ test("followJob reads a job from the start if its attempt starts with the last m
   }
   assert.deepEqual(offsets(await nextRequest()), ["a?data_encoding=base64@-1"]);
 });
+
+/** Yield the status of each update, and "end" when the iteration has ended. */
+async function* trackStatuses(updates) {
+  for await (const { status } of updates) yield status;
+  yield "end";
+}
+
+for (const [name, follow] of Object.entries({
+  followJob: (connection) => connection.followJob("a", { signal: stop.signal }),
+  followLog: (connection) => connection.followLog("a", { lines: Infinity, signal: stop.signal }),
+})) {
+  test(`${name} ends at the final marker of an open stream`, async () => {
+    const statuses = collectFrom(trackStatuses(follow(open())));
+    const jobMarker = JSON.stringify({ attempt: 1, status: "running", reason: null, startOffset: "0" });
+    const headers = { "content-type": "application/json", "stream-job-marker": jobMarker, "stream-next-offset": "1" };
+    await advance();
+    requests.at(-1).resolve(new Response(null, { headers }));
+    const request = await nextRequest();
+    await request.start("a");
+    await request.sendPage("a", [{ $attempt: 1, status: "running" }], "1");
+    await request.sendPage("a", [{ $attempt: 1, status: "completed" }], "2");
+    assert.deepEqual(statuses, ["running", "completed", "end"]);
+  });
+}
+
+test("followLog ends after the last lines of an open copy of a completed job", async () => {
+  const statuses = collectFrom(trackStatuses(open().followLog("a", { lines: 0, signal: stop.signal })));
+  const jobMarker = JSON.stringify({ attempt: 1, status: "completed", reason: null, startOffset: "0" });
+  const headers = { "content-type": "application/json", "stream-job-marker": jobMarker, "stream-next-offset": "5" };
+  await advance();
+  requests.at(-1).resolve(new Response(null, { headers }));
+  await advance();
+  assert.deepEqual(statuses, ["completed", "end"]);
+});
+
+test("followJob yields nothing after a state with a final marker", async () => {
+  const resume = { status: "completed", attempt: 1, reason: null, messages: [], offset: "5" };
+  const statuses = collectFrom(trackStatuses(open().followJob("a", { resume, signal: stop.signal })));
+  await advance();
+  assert.deepEqual(statuses, ["end"]);
+});

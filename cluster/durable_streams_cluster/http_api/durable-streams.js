@@ -483,9 +483,13 @@ var EventRead = class extends Read {
 
 // client/js/connection/job.js
 var PENDING = { status: "pending", attempt: 0, reason: null };
+function hasFinalMarker({ status }) {
+  return status === "completed" || status === "failed";
+}
 function getJob({ closed, leaseExpired, jobMarker }) {
-  const { status, attempt, reason } = jobMarker ?? PENDING;
-  if (!closed || status === "completed" || status === "failed") return { status, attempt, reason };
+  const last = jobMarker ?? PENDING;
+  const { status, attempt, reason } = last;
+  if (!closed || hasFinalMarker(last)) return { status, attempt, reason };
   if (leaseExpired) return { status: "failed", attempt, reason: "no worker" };
   return { status: "cancelled", attempt, reason: "stream closed" };
 }
@@ -532,11 +536,11 @@ var JobReader = class {
     return first && first.status !== "running" ? "-1" : jobMarker.startOffset;
   }
   /**
-   * Return the status of a job whose stream is closed.
+   * Return the status of a job that has ended.
    * @param {JobInfo} last The status that its last marker has announced.
    */
   async fetchFinalStatus(last) {
-    if (last.status === "completed" || last.status === "failed") return last;
+    if (hasFinalMarker(last)) return last;
     const { leaseExpired } = await this.head();
     return getJob({ closed: true, leaseExpired, jobMarker: last });
   }
@@ -586,8 +590,11 @@ var JobReader = class {
   }
 };
 async function* followJob(reader, resume) {
+  if (resume && hasFinalMarker(resume)) return;
   try {
-    const offset = resume?.offset ?? await reader.findAttemptStart((await reader.head()).jobMarker);
+    const head = resume ? void 0 : await reader.head();
+    const offset = resume?.offset ?? await reader.findAttemptStart(head?.jobMarker);
+    const tail = head?.tail ?? offset;
     let state = resume ?? { ...PENDING, messages: [], offset };
     for await (const page of reader.follow(state.offset)) {
       state = { ...state, messages: [...state.messages], offset: page.offset };
@@ -599,6 +606,7 @@ async function* followJob(reader, resume) {
         else if ("output" in message) state.messages.push(message.output);
       }
       yield state;
+      if (hasFinalMarker(state) && state.offset >= tail) return;
     }
     const final = await reader.fetchFinalStatus(state);
     if (final.status !== state.status) yield { ...state, ...final };
@@ -634,9 +642,9 @@ async function* followLog(reader, lines = 200) {
     const isWhole = lines === Infinity;
     const offset = isWhole ? await reader.findAttemptStart(head.jobMarker) : head.tail;
     const existing = isWhole ? empty : await readLog(reader, { offset, data: empty.data }, lines);
-    const isComplete = head.closed && offset === head.tail;
     let decoder = createDecoder();
     let job = getJob({ ...head, jobMarker: head.jobMarker ?? await readLastStatus(reader, head.tail) });
+    const isComplete = (head.closed || hasFinalMarker(job)) && offset === head.tail;
     yield { ...job, ...existing, text: decoder.decode(existing.data, { stream: !isComplete }), reset: true };
     if (isComplete) return;
     for await (const page of reader.follow(offset)) {
@@ -644,8 +652,10 @@ async function* followLog(reader, lines = 200) {
       const newStatus = page.offset > head.tail ? announced : void 0;
       if (hasAttemptStart) decoder = createDecoder();
       job = newStatus ?? job;
-      if (!newStatus && data.length === 0) continue;
-      yield { ...job, data, text: decoder.decode(data, { stream: true }), earlier: null, reset: hasAttemptStart };
+      if (newStatus || data.length > 0) {
+        yield { ...job, data, text: decoder.decode(data, { stream: true }), earlier: null, reset: hasAttemptStart };
+      }
+      if (hasFinalMarker(job) && page.offset >= head.tail) break;
     }
     const final = await reader.fetchFinalStatus(job);
     const text = decoder.decode();

@@ -29,6 +29,11 @@ export type FollowJobOptions = {
     signal?: AbortSignal;
 };
 /**
+ * Return whether a marker has ended a job. The stream of a copy can still be open.
+ * @param {JobInfo} job
+ */
+export declare function hasFinalMarker({ status }: JobInfo): boolean;
+/**
  * Return the status of the job in a stream.
  * @param {{closed: boolean, leaseExpired?: boolean, jobMarker?: JobMarker | JobInfo}} stream A stream of a listing, or a
  *   `changed` event.
@@ -69,7 +74,7 @@ export declare class JobReader {
      */
     findAttemptStart(jobMarker?: JobMarker): Promise<string>;
     /**
-     * Return the status of a job whose stream is closed.
+     * Return the status of a job that has ended.
      * @param {JobInfo} last The status that its last marker has announced.
      */
     fetchFinalStatus(last: JobInfo): Promise<JobInfo>;
