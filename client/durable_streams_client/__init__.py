@@ -11,6 +11,7 @@ enforces this.
 - ``errors``, ``types``: exceptions and values.
 - ``_internal``: helpers for encoding, retries and forks.
 - ``paths``, ``tokens``: the paths of tenants, and token minting.
+- ``processes``: commands whose processes do not outlive their worker.
 - ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
 - ``streams``: stream handles, producers, writer leases, job attempts and consumers.
 - ``subscriptions``: subscription handles, workers and webhook verification.

@@ -1238,8 +1238,9 @@ class Attempt(_blocking.Attempt):
         """Run a command, and write its standard output and standard error to the log. POSIX only.
 
         When the command exits, its background processes may write for two more seconds, and up to 4 MiB. Then, or if
-        the attempt stops, all processes get SIGTERM, and SIGKILL at most two seconds later. What they write meanwhile
-        is discarded. They are killed at once if the call is interrupted or this process dies.
+        the attempt stops or the call is cancelled, all processes get SIGTERM. In the blocking API, Ctrl-C sends SIGINT.
+        SIGKILL follows after five seconds, or two if the attempt has stopped and the job was not cancelled. What they
+        write meanwhile is discarded. Any other or second interruption, or this process's death, kills them at once.
 
         The command runs in a new session. On Linux, the signals reach all of its descendants, including daemons. If
         several jobs share a daemon, start it outside of them. On other systems, the signals reach only the command's
@@ -1248,7 +1249,7 @@ class Attempt(_blocking.Attempt):
         Args:
             args: The program and its arguments. Its standard input is empty.
             cwd: The working directory. Defaults to that of this process.
-            env: The whole environment. Defaults to that of this process.
+            env: The whole environment. Defaults to that of this process, with ``PYTHONUNBUFFERED=1`` unless it is set.
 
         Raises:
             subprocess.CalledProcessError: The command's exit status is not 0.

@@ -5,6 +5,8 @@ for each public method of the wrapped asyncio class. That method calls ``_NAME``
 otherwise runs the asyncio method on the loop. A special method that a base class defines is not generated.
 """
 
+import contextlib
+import signal
 import sys
 from collections.abc import AsyncIterable, Awaitable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -18,8 +20,8 @@ from durable_streams_client._blocking.loop_thread import Handoff, LoopThread
 from durable_streams_client._blocking.record_queue import BlockingRecordFuture, Record, RecordQueue
 from durable_streams_client._internal.encoding import encode_record
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
+from durable_streams_client.processes.group import ProcessGroup
 from durable_streams_client.streams import attempt, consumer, producer, stream
-from durable_streams_client.streams.process_group import ProcessGroup
 from durable_streams_client.subscriptions import attempts, claim, subscription, worker
 from durable_streams_client.types import AppendResult, Page
 
@@ -228,7 +230,12 @@ class Attempt(Wrapper[attempt.Attempt]):
     ) -> None:
         self.loop.call(self.inner._check_running)
         with ProcessGroup(args, cwd, env) as group:  # gevent cannot start a process on the client's thread.
-            self._run(group.forward_output(self.inner.write))
+            try:
+                self.loop.run(self.inner._supervise(group, self.inner.write))
+            except KeyboardInterrupt:
+                with contextlib.suppress(ClientClosedError):
+                    self.loop.run(group.terminate(signal.SIGINT))
+                raise
 
     def _iterate[T](self, source: AsyncIterable[T]) -> Iterator[T]:
         return self.loop.iterate(self.inner.iterate(source))

@@ -6,6 +6,7 @@ commands through the ``durable_streams.commands`` entry point, so this package n
 - ``main``: the entry point and the root of the tree. ``parser``: the parser class.
 - ``argtypes``, ``path_types``: value parsers.
 - ``common``: shared options, credentials, exit codes and input. ``output``: tables and the progress bar.
+- ``signals``: Ctrl-C, Ctrl-Z and termination. ``inheritance``: the descriptors that ``run`` passes on.
 - ``input_file``, ``output_file``: the files and standard streams that options name.
 - ``records``, ``first_input``: the validation of input records.
 - ``stream_writes``, ``stream_reads``, ``stream_management``: the commands for single streams, and ``list``.

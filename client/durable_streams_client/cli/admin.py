@@ -212,7 +212,7 @@ def _handle(action: _Action, parser: CommandParser, argv: list[str], environ: Ma
         return common.report_os_error(error)
     except KeyboardInterrupt:
         sys.stderr.write("durable-streams: interrupted; a change that was already requested may still take effect\n")
-        return common.EXIT_FAILED
+        raise
     return common.EXIT_OK
 
 

@@ -169,8 +169,6 @@ def run(command: ClientCommand, options: argparse.Namespace) -> int:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
         return asyncio.run(_run(command, options))
-    except KeyboardInterrupt:
-        return EXIT_INTERRUPTED
     except BrokenPipeError:
         discard_output()
         return EXIT_OK

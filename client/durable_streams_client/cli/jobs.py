@@ -10,12 +10,13 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.echo import Echo, print_notice
+from durable_streams_client.cli.inheritance import choose_input, list_inherited_descriptors
 from durable_streams_client.cli.output import printable, write_bytes
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.cli.signals import SignalRelay
 from durable_streams_client.cli.stream_options import (
     JSON,
     add_expiry_options,
@@ -25,22 +26,21 @@ from durable_streams_client.cli.stream_options import (
 )
 from durable_streams_client.client import Client
 from durable_streams_client.errors import JobEndedError, StreamNotFoundError
+from durable_streams_client.processes.group import GRACE_PERIOD_S, ProcessGroup, add_default_variables
 from durable_streams_client.streams.attempt import INCOMPLETE_OUTPUT, Attempt
 from durable_streams_client.streams.job import has_attempt_key
 from durable_streams_client.streams.job_log import fetch_status, has_reached_scan_limit
-from durable_streams_client.streams.process_group import GRACE_PERIOD_S, ProcessGroup
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import JobInfo, has_final_marker, is_json
 from durable_streams_common.platforms import describe_linux_requirement
-from durable_streams_common.signals import termination_signals
 
 EXIT_JOB_ENDED = 122
 """Commands rarely exit with this code, whereas xargs, timeout and docker use 123 to 125."""
 EXIT_NOT_EXECUTABLE = 126
 EXIT_COMMAND_NOT_FOUND = 127
 EXIT_SIGNAL_BASE = 128
-STOP_TIMEOUT_S = GRACE_PERIOD_S + 1
-"""The time after a signal at which ``run`` stops waiting for a stalled reader or cluster to accept output."""
+STOP_TIMEOUT_S = 1.0
+"""The time after SIGKILL at which ``run`` stops waiting for a stalled reader or cluster to accept output."""
 
 _RUN_DESCRIPTION = """\
 Run COMMAND as an attempt of a job, and exit with its status. The stream is created if it does not exist.
@@ -50,9 +50,12 @@ order is exact if both go to the same place, such as a terminal or with 2>&1.
 The job is completed if COMMAND succeeds. It is failed if COMMAND fails, or if this process is stopped or dies.
 A job that has ended cannot run again. To cancel a job, use durable-streams close.
 
-This command needs a POSIX system. COMMAND gets no input and no terminal. It is stopped when the lease is lost,
-the job is cancelled, another attempt starts, or this process gets SIGINT, SIGTERM or SIGHUP. Its processes then
-get SIGTERM, and SIGKILL 2 seconds later. Background processes are stopped 2 seconds after COMMAND exits.
+This command needs a POSIX system. COMMAND has no terminal, but inherits redirected input and other open
+descriptors. PYTHONUNBUFFERED defaults to 1.
+
+SIGINT, SIGTERM and SIGHUP are forwarded to the processes of COMMAND. They get SIGTERM if the job is cancelled, or
+2 seconds after COMMAND exits. SIGKILL follows after --grace, or at a second Ctrl-C. After a lost lease or a newer
+attempt, they get SIGTERM and at most 2 seconds. Ctrl-Z suspends them on Linux, and the lease then runs out.
 """
 _RUN_EPILOG = """\
 examples:
@@ -78,6 +81,8 @@ def _configure_run(parser: CommandParser) -> None:
     add_path_argument(parser)
     text = "end the attempt after this much time without a heartbeat, from 1s to 1h (default 10s)"
     parser.add_argument("--lease", metavar="TIME", type=argtypes.seconds, default=10.0, help=text)
+    text = f"how long a stopped COMMAND may clean up before SIGKILL (default {GRACE_PERIOD_S:g}s)"
+    parser.add_argument("--grace", metavar="TIME", type=argtypes.seconds, default=GRACE_PERIOD_S, help=text)
     text = "another attempt may follow: after a failure, leave the job interrupted instead of failed"
     parser.add_argument("--retryable", action="store_true", help=text)
     add_expiry_options(parser)
@@ -115,8 +120,13 @@ def _handle_run(parser: CommandParser, argv: list[str], environ: Mapping[str, st
         return common.report_error(describe_linux_requirement("run"), common.EXIT_USAGE)
     common.resolve_connection(parser, options, environ)
     options.command = command
-    options.environ = dict(environ)  # `common.run` sets a variable that the command must not inherit.
-    return common.run(_run, options)
+    options.environ = add_default_variables(environ)  # `common.run` sets a variable that the command must not inherit.
+    options.descriptors = list_inherited_descriptors()  # gRPC may later open inheritable descriptors of its own.
+    options.relay = SignalRelay()
+    code = common.run(_run, options)
+    if options.relay.is_interrupted:
+        raise KeyboardInterrupt
+    return code
 
 
 async def _run(client: Client, options: argparse.Namespace) -> int:
@@ -191,23 +201,42 @@ async def _run_command(attempt: Attempt, options: argparse.Namespace) -> int | N
         await attempt.write(data)
         await echo.write(data)
 
+    def stop(number: int) -> None:
+        group.stop(number)
+        give_up_after(options.grace)
+
+    def send_signal(number: int) -> None:
+        group.send_signal(number)
+        if number == signal.SIGKILL:
+            give_up_after(0)
+
+    def give_up_after(delay_s: float) -> None:
+        asyncio.get_running_loop().call_later(delay_s + STOP_TIMEOUT_S, work.cancel)
+
+    relay: SignalRelay = options.relay
     with contextlib.ExitStack() as cleanup:
         writes = [partial(write, cleanup.enter_context(contextlib.closing(Echo(fd)))) for fd in descriptors]
-        received = _catch_signals(cleanup)
-        group = ProcessGroup(options.command, None, options.environ, separate_stderr=len(descriptors) > 1)
+        cleanup.enter_context(relay.catch(stop, send_signal))
+        group = ProcessGroup(
+            options.command,
+            None,
+            options.environ,
+            separate_stderr=len(descriptors) > 1,
+            stdin=choose_input(),
+            descriptors=options.descriptors,
+            grace_s=options.grace,
+        )
         cleanup.enter_context(group)
         group.enlarge_pipe()
-        work = asyncio.create_task(attempt.run(group.forward_output(*writes)))
+        work = asyncio.create_task(attempt._supervise(group, *writes))
         cleanup.callback(work.cancel)
-        endings: list[asyncio.Future[Any]] = [work, received]
-        await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
-        if work.done():
+        await asyncio.wait([work])
+        if relay.stop_signal is None:
             work.result()
-            return None
-        group.stop()
-        with contextlib.suppress(subprocess.CalledProcessError, TimeoutError):
-            await asyncio.wait_for(work, STOP_TIMEOUT_S)
-        return received.result()
+        elif not work.cancelled():
+            with contextlib.suppress(subprocess.CalledProcessError):
+                work.result()
+        return relay.stop_signal
 
 
 def _find_outputs() -> list[int]:
@@ -215,29 +244,6 @@ def _find_outputs() -> list[int]:
     stdout = sys.stdout.fileno()
     stderr = sys.stderr.fileno()
     return [stdout] if os.path.sameopenfile(stdout, stderr) else [stdout, stderr]
-
-
-def _catch_signals(cleanup: contextlib.ExitStack) -> asyncio.Future[int]:
-    """Return a future for the number of the first signal that asks this process to stop.
-
-    After such a signal, only Ctrl-C gets its effect back. A repeated SIGHUP must not prevent the last marker.
-    """
-    loop = asyncio.get_running_loop()
-    received: asyncio.Future[int] = loop.create_future()
-
-    def receive(number: int) -> None:
-        if not received.done():
-            received.set_result(number)
-
-    def restore(number: int) -> None:
-        if number == signal.SIGINT or not received.done():
-            loop.remove_signal_handler(number)
-
-    for number in (signal.SIGINT, *termination_signals()):
-        if signal.getsignal(number) is not signal.SIG_IGN:  # A script's background command ignores Ctrl-C.
-            loop.add_signal_handler(number, receive, int(number))
-            cleanup.callback(restore, number)
-    return received
 
 
 def _report(text: str, code: int) -> int:

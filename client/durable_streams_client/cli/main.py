@@ -21,8 +21,9 @@ from durable_streams_client.cli import (
     subscriptions,
     token,
 )
-from durable_streams_client.cli.common import EXIT_OK, EXIT_USAGE, report_error
+from durable_streams_client.cli.common import EXIT_INTERRUPTED, EXIT_OK, EXIT_USAGE, report_error
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.cli.signals import die_of_sigint
 from durable_streams_common.platforms import describe_linux_requirement
 
 ENTRY_POINT_GROUP = "durable_streams.commands"
@@ -46,8 +47,18 @@ examples:
 
 
 def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = None) -> int:
-    """Run one command and return its exit code. The arguments default to those of the process."""
-    arguments = list(sys.argv[1:] if argv is None else argv)
+    """Run one command and return its exit code. The arguments default to those of the process.
+
+    If Ctrl-C interrupts the command, the process dies of SIGINT after the command's cleanup.
+    """
+    try:
+        return _run(list(sys.argv[1:] if argv is None else argv), os.environ if environ is None else environ)
+    except KeyboardInterrupt:
+        die_of_sigint()
+        return EXIT_INTERRUPTED
+
+
+def _run(arguments: list[str], environ: Mapping[str, str]) -> int:
     _reopen_standard_streams()
     if sys.platform == "win32":
         _write_utf8()
@@ -61,7 +72,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
             return EXIT_OK
         if arguments[0] not in (*parser.commands, "-V", "--version"):
             return _report_unknown_command(parser, arguments[0])
-        return parser.run(arguments, os.environ if environ is None else environ)
+        return parser.run(arguments, environ)
     except SystemExit as exit_:  # argparse has printed the help or a usage error
         return EXIT_USAGE if exit_.code else EXIT_OK
     except ModuleNotFoundError as error:

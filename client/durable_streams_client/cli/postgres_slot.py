@@ -19,10 +19,7 @@ def run(action: str, settings: Mapping[str, Any], options: argparse.Namespace) -
     if "slot" not in settings and "stream" not in settings:
         raise ValueError("no stream given: pass --stream, --slot or --config")
     slot = settings.get("slot") or default_slot_name(settings["stream"])
-    try:
-        return asyncio.run(_run(action, settings["dsn"], slot, options))
-    except KeyboardInterrupt:
-        return common.EXIT_INTERRUPTED
+    return asyncio.run(_run(action, settings["dsn"], slot, options))
 
 
 async def _run(action: str, dsn: str, slot: str, options: argparse.Namespace) -> int:

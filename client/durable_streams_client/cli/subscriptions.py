@@ -14,9 +14,10 @@ from functools import partial
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.output import format_table_lines, print_lines
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.cli.signals import SignalRelay
 from durable_streams_client.cli.stream_output import format_page_text
 from durable_streams_client.client import Client
-from durable_streams_client.streams.process_runner import ProcessRunner
+from durable_streams_client.processes.runner import ProcessRunner
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
 from durable_streams_client.types import MAX_LISTED_STREAMS, Backlog, LinkedStream, SubscriptionInfo
 from durable_streams_common.signals import termination_signals
@@ -44,10 +45,11 @@ The environment of COMMAND has DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTIO
 DURABLE_STREAMS_ATTEMPT and DURABLE_STREAMS_MAX_ATTEMPTS. Attempts count from 1, and can exceed the maximum after a
 crash.
 
-The processes of COMMAND get SIGTERM if the worker stops or loses its lease, if the attempt times out, or if they
-outlive COMMAND by 2 seconds. SIGKILL follows after 10 seconds, or at once if the worker is killed. COMMAND has no
-controlling terminal. On macOS, only the process group of COMMAND is signalled, and background processes can outlive
-it until the worker stops. On Windows, the worker ends only COMMAND itself.
+SIGINT, SIGTERM and SIGHUP are forwarded to the processes of COMMAND. They get SIGTERM if the lease is lost, if the
+attempt times out, or if they outlive COMMAND by 2 seconds. SIGKILL follows after --grace, at a second Ctrl-C, or at
+once if the worker is killed. On Linux, Ctrl-Z suspends them. COMMAND has no controlling terminal. On macOS, only the
+process group of COMMAND is signalled, and background processes can outlive it until the worker stops. On Windows, the
+worker ends only COMMAND itself.
 """
 
 
@@ -108,6 +110,7 @@ def _configure(parser: CommandParser) -> None:
         ("--max-attempts", "N", argtypes.positive_int, retry.max_attempts, "attempts per message (default 5)"),
         ("--retry-delay", "TIME", argtypes.seconds, retry.delay_s, "first backoff, which then doubles (default 1s)"),
         ("--attempt-timeout", "TIME", argtypes.seconds, retry.timeout_s, "time limit of COMMAND (default 10m)"),
+        ("--grace", "TIME", argtypes.seconds, 10.0, "how long a stopped COMMAND may clean up (default 10s)"),
     ):
         work.add_argument(flag, metavar=metavar, type=parse, default=default, help=summary)
 
@@ -119,7 +122,11 @@ def _handle(command: common.ClientCommand, parser: CommandParser, argv: list[str
     options.command = work_command
     if options.command and command is not _work:
         parser.error("-- COMMAND is valid only with durable-streams sub work")
-    return common.run(command, options)
+    options.relay = SignalRelay()
+    code = common.run(command, options)
+    if options.relay.is_interrupted:
+        raise KeyboardInterrupt
+    return code
 
 
 async def _create(client: Client, options: argparse.Namespace) -> int:
@@ -182,28 +189,37 @@ async def _work(client: Client, options: argparse.Namespace) -> int:
             raise ValueError(f"cannot run {options.command[0]!r}: it does not exist or is not executable")
         if sys.platform == "win32":  # Windows starts a script such as npm.cmd only by its full name.
             options.command[0] = program
+    runner = ProcessRunner(options.grace)
+    if sys.platform == "win32":  # Windows has only Ctrl-C, which asyncio handles.
+        return await _run_worker(client, options, runner)
     task = asyncio.current_task()
     assert task is not None
     is_stopping = False
 
-    def stop() -> None:
+    # Stop the command and release its work item. Otherwise the command would keep running while another worker
+    # processes the same item.
+    def stop(number: int) -> None:
         nonlocal is_stopping
         if not is_stopping:  # A second cancellation would interrupt the cleanup.
             is_stopping = True
+            runner.stop_signal = number
             task.cancel()
 
-    # Treat these signals like Ctrl-C: terminate the command and release its work item. Otherwise the command would keep
-    # running while another worker processes the same item.
-    if sys.platform != "win32":  # Windows has only Ctrl-C, which asyncio handles.
-        for signum in termination_signals():
-            asyncio.get_running_loop().add_signal_handler(signum, stop)
-    try:
-        return await _run_worker(client, options)
-    except asyncio.CancelledError:
-        return common.EXIT_INTERRUPTED
+    with contextlib.ExitStack() as cleanup:
+        if options.command:
+            cleanup.enter_context(options.relay.catch(stop, runner.send_signal))
+        else:  # Printing can block the event loop, so Ctrl-C and Ctrl-Z must not depend on it.
+            for signum in termination_signals():
+                asyncio.get_running_loop().add_signal_handler(signum, stop, signum)
+        try:
+            return await _run_worker(client, options, runner)
+        except asyncio.CancelledError:
+            if not is_stopping:  # asyncio has handled Ctrl-C.
+                raise
+            return common.EXIT_INTERRUPTED
 
 
-async def _run_worker(client: Client, options: argparse.Namespace) -> int:
+async def _run_worker(client: Client, options: argparse.Namespace, runner: ProcessRunner) -> int:
     retry = RetryPolicy(
         max_attempts=options.max_attempts, delay_s=options.retry_delay, timeout_s=options.attempt_timeout
     )
@@ -211,7 +227,7 @@ async def _run_worker(client: Client, options: argparse.Namespace) -> int:
     # A closed standard output is not the message's fault, so the worker is closed before it sees the error.
     async with worker, contextlib.aclosing(worker):
         if options.command:
-            with contextlib.closing(ProcessRunner()) as runner:
+            with contextlib.closing(runner):
                 await worker.run(partial(_run_command, runner, options.command, retry), concurrency=1)
         else:
             async for work in worker:

@@ -15,8 +15,9 @@ Epochs start again in a recreated stream, so every write of an attempt also carr
 
 import asyncio
 import contextlib
+import signal
 import subprocess
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from os import PathLike
 from types import TracebackType
 from typing import Any, Self
@@ -36,13 +37,13 @@ from durable_streams_client.errors import (
     StreamFullError,
     StreamNotFoundError,
 )
+from durable_streams_client.processes.group import ProcessGroup
 from durable_streams_client.streams.handle import StreamHandle
 from durable_streams_client.streams.identity import require_stream_id
 from durable_streams_client.streams.iterators import shield_items
 from durable_streams_client.streams.job import ATTEMPT_KEY, build_marker, consume, escape_output, is_marker
 from durable_streams_client.streams.job_log import PAGE_BYTES, encode_log_messages
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
-from durable_streams_client.streams.process_group import ProcessGroup
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
@@ -65,6 +66,8 @@ WATCH_PAUSE_S = 0.5
 """The time for which the watcher skips bulk output. Meanwhile, a rejected append reveals the end of the job."""
 BULK_PAGE_BYTES = PAGE_BYTES // 2
 EXPLAIN_TIMEOUT_S = 5.0
+FENCED_GRACE_S = 2.0
+"""The longest time that a command may run on after its attempt has lost the job, which another one may now run."""
 WORKER_LOST = "worker lost"
 NO_WORKER = "no worker"
 INCOMPLETE_OUTPUT = "the end of the job's output may not have been stored"
@@ -105,6 +108,7 @@ class Attempt:
         self._failure: DurableStreamError | None = None
         self._needs_cause = False
         """Whether the failure is a closed stream whose cause has not been fetched yet."""
+        self._is_job_cancelled = False
 
     async def append(self, message: Any) -> None:
         """Add a message to the output. Waits for buffer space, but not for the commit.
@@ -154,8 +158,9 @@ class Attempt:
         """Run a command, and write its standard output and standard error to the log. POSIX only.
 
         When the command exits, its background processes may write for two more seconds, and up to 4 MiB. Then, or if
-        the attempt stops, all processes get SIGTERM, and SIGKILL at most two seconds later. What they write meanwhile
-        is discarded. They are killed at once if the call is interrupted or this process dies.
+        the attempt stops or the call is cancelled, all processes get SIGTERM. In the blocking API, Ctrl-C sends SIGINT.
+        SIGKILL follows after five seconds, or two if the attempt has stopped and the job was not cancelled. What they
+        write meanwhile is discarded. Any other or second interruption, or this process's death, kills them at once.
 
         The command runs in a new session. On Linux, the signals reach all of its descendants, including daemons. If
         several jobs share a daemon, start it outside of them. On other systems, the signals reach only the command's
@@ -164,7 +169,7 @@ class Attempt:
         Args:
             args: The program and its arguments. Its standard input is empty.
             cwd: The working directory. Defaults to that of this process.
-            env: The whole environment. Defaults to that of this process.
+            env: The whole environment. Defaults to that of this process, with ``PYTHONUNBUFFERED=1`` unless it is set.
 
         Raises:
             subprocess.CalledProcessError: The command's exit status is not 0.
@@ -173,7 +178,34 @@ class Attempt:
         """
         self._check_running()
         with ProcessGroup(args, cwd, env) as group:
-            await self.run(group.forward_output(self.write))
+            try:
+                await self._supervise(group, self.write)
+            except asyncio.CancelledError:
+                await group.terminate()
+                raise
+
+    async def _supervise(self, group: ProcessGroup, *writes: Callable[[bytes], Awaitable[None]]) -> None:
+        """Forward a command's output. If the attempt stops, terminate the command, and raise the cause."""
+        task = self._spawn(group.forward_output(*writes))
+        try:
+            await asyncio.wait([task])
+        finally:
+            task.cancel()
+        if self._failure is not None:
+            if not task.cancelled():
+                task.exception()  # The failure replaces it.
+            await self._terminate_after_failure(group)
+        self._check_running()
+        task.result()
+
+    async def _terminate_after_failure(self, group: ProcessGroup) -> None:
+        """Terminate a command. It gets its whole grace period only once the job is known to be cancelled."""
+        timer = asyncio.get_running_loop().call_later(FENCED_GRACE_S, group.send_signal, signal.SIGKILL)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(group.terminate())
+            await self._explain_failure()
+            if self._is_job_cancelled:
+                timer.cancel()
 
     async def run[T](self, work: Awaitable[T]) -> T:
         """Await ``work`` on the client's event loop, and cancel it as soon as the attempt stops.
@@ -458,6 +490,7 @@ class Attempt:
         with contextlib.suppress(DurableStreamError):
             head = await self._fetch_head(EXPLAIN_TIMEOUT_S)
             self._failure.args = (self._describe_end(head.job),)
+            self._is_job_cancelled = head.job.status == "cancelled"
         self._needs_cause = False
 
     def _describe_end(self, job: JobInfo) -> str:

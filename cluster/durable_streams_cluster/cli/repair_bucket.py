@@ -63,7 +63,8 @@ def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> 
     except (AdminError, RepositoryError, Unavailable) as error:
         return report(str(error), EXIT_FAULT)
     except KeyboardInterrupt:
-        return report("interrupted. Next step: run the command again", EXIT_FAULT)
+        report("interrupted. Next step: run the command again", EXIT_FAULT)
+        raise
 
 
 async def _repair(repository: Repository, options: argparse.Namespace) -> int:

@@ -149,7 +149,8 @@ def _run(
     except (RepositoryError, StorageError, Unavailable, ValueError) as error:
         return report(str(error), EXIT_FAULT)
     except KeyboardInterrupt:
-        return report("interrupted. Next step: run the command again", EXIT_FAULT)
+        report("interrupted. Next step: run the command again", EXIT_FAULT)
+        raise
 
 
 def _restore(options: argparse.Namespace) -> int:

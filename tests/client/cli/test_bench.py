@@ -134,7 +134,7 @@ def test_deletes_streams_after_interrupt(phase: str, server: Server) -> None:
             out, err = process.communicate(timeout=60)
         finally:
             process.kill()
-    assert (process.returncode, out, err) == (130, b"", b"")
+    assert (process.returncode, out, err) == (-signal.SIGINT, b"", b"")
     assert re.fullmatch(f"team/a/bench-[0-9a-f]+/{phase}", *written_paths)
     assert list_paths(target) == []
 

@@ -114,12 +114,16 @@ def test_refuses_to_run_on_windows(path: str, capfdbinary: Capture, monkeypatch:
     assert b"does not run on Windows" in err
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_signal_stops_command_and_keeps_its_last_output(path: str, capfdbinary: Capture, number: int) -> None:
-    script = "trap 'echo bye; exit 0' TERM; echo ready; while :; do sleep 0.1 & wait; done 2>/dev/null"
+@pytest.mark.parametrize(
+    ("number", "code"), [(signal.SIGINT, -signal.SIGINT), (signal.SIGTERM, 143), (signal.SIGHUP, 129)]
+)
+def test_signal_stops_command_and_keeps_its_last_output(
+    path: str, capfdbinary: Capture, number: int, code: int
+) -> None:
+    script = f"trap 'echo bye; exit 0' {number:d}; echo ready; while :; do sleep 0.1 & wait; done 2>/dev/null"
     with start("run", path, "--", "sh", "-c", script) as (runner, _):
         runner.send_signal(number)
-        assert runner.wait(TIMEOUT_S) == 128 + number
+        assert runner.wait(TIMEOUT_S) == code
     assert call(capfdbinary, "logs", path)[1:] == (b"ready\nbye\n", f"attempt 1, failed: signal {number:d}\n".encode())
 
 

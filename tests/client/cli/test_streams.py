@@ -276,7 +276,7 @@ def test_interrupt_exits_while_waiting_for_stdin(server: Server) -> None:
         while b"1\n" not in subprocess.run(read, capture_output=True, check=False).stdout:
             pass
         process.send_signal(signal.SIGINT)
-        assert process.wait(20) == 130
+        assert process.wait(20) == -signal.SIGINT
         assert process.stderr is not None
         assert process.stderr.read() == b""
 

@@ -13,6 +13,7 @@ from uuid import uuid4
 import pytest
 
 from durable_streams_client.cli import main
+from tests.client.cli.keyboard import check_suspension, interrupt_until_exit
 from tests.support.server_process import LOOPBACK, Server
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux programs")]
@@ -71,6 +72,27 @@ def test_processes_end_with_the_worker(
     assert read(fifo) == b"\n"
     send(worker.pid, signal.Signals[signal_name])
     assert read(fifo) == b""
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, -signal.SIGINT), (signal.SIGTERM, 130)])
+def test_command_gets_the_signal_of_the_worker(start: Start, fifo: int, number: int, code: int) -> None:
+    worker = start(f"exec 3>fifo; trap 'printf s >&3; exit' {number:d}; echo >&3; while :; do sleep 0.1; done")
+    assert read(fifo) == b"\n"
+    worker.send_signal(number)
+    assert (read(fifo), worker.wait(TIMEOUT_S)) == (b"s", code)
+
+
+def test_second_ctrl_c_ends_the_grace_period(start: Start, fifo: int) -> None:
+    worker = start("exec 3>fifo; trap '' INT; echo >&3; sleep 600", "--grace", "10m")
+    assert read(fifo) == b"\n"
+    interrupt_until_exit(worker)
+    assert (worker.returncode, read(fifo)) == (-signal.SIGINT, b"")
+
+
+def test_ctrl_z_suspends_the_command(start: Start, fifo: int, tmp_path: Path) -> None:
+    worker = start("exec 3>fifo; echo $$ >pid; echo >&3; exec sleep 600")
+    assert read(fifo) == b"\n"
+    check_suspension(worker, int((tmp_path / "pid").read_text()))
 
 
 def test_processes_end_after_the_attempt_timeout(start: Start, fifo: int) -> None:

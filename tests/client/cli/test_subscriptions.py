@@ -101,7 +101,7 @@ def test_signal_terminates_command_and_releases_its_item(run: Run, signal_name: 
     run("append", f"{name}/a", "--create", "one")
     # The command signals the worker, and sends a SIGHUP while the worker is stopping.
     script = f"""
-        trap 'kill -HUP {os.getpid()}; echo stopped; exit' TERM
+        trap 'kill -HUP {os.getpid()}; echo stopped; exit' {signal_name}
         cat > /dev/null
         kill -{signal_name} {os.getpid()}
         while kill -0 {os.getpid()}; do sleep 0.01; done 2> /dev/null

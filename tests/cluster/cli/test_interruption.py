@@ -18,6 +18,10 @@ from durable_streams_client.cli import main
 def test_interrupted_command_names_next_step(
     arguments: list[str], function: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with mock.patch(f"durable_streams_cluster.cli.{function}", side_effect=KeyboardInterrupt):
-        assert main.main(["admin", *arguments], environ={}) == 1
+    with (
+        mock.patch(f"durable_streams_cluster.cli.{function}", side_effect=KeyboardInterrupt),
+        mock.patch.object(main, "die_of_sigint") as die_of_sigint,
+    ):
+        assert main.main(["admin", *arguments], environ={}) == 130
+    die_of_sigint.assert_called_once()
     assert "interrupted. Next step: run the command again" in capsys.readouterr().err

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from durable_streams_client.streams import process_group
-from durable_streams_client.streams.process_group import ProcessGroup
+from durable_streams_client.processes import group as process_group
+from durable_streams_client.processes.group import ProcessGroup
 
 QUIET_TREE = ["sh", "-c", "exec 3>fifo; (trap '' TERM; echo started; sleep 600) & wait"]
 """A command with a descendant that ignores SIGTERM. Both keep the FIFO open while they live."""
@@ -43,9 +43,11 @@ def fifo(tmp_path: Path) -> Iterator[int]:
     os.close(descriptor)
 
 
-async def run(command: list[str], cwd: Path | None = None, env: dict[str, str] | None = None) -> bytes:
+async def run(
+    command: list[str], cwd: Path | None = None, env: dict[str, str] | None = None, grace_s: float = 30
+) -> bytes:
     output: asyncio.Queue[bytes] = asyncio.Queue()
-    with ProcessGroup(command, cwd, env) as group:
+    with ProcessGroup(command, cwd, env, grace_s=grace_s) as group:
         await group.forward_output(output.put)
     return b"".join(output.get_nowait() for _ in range(output.qsize()))
 
@@ -78,6 +80,15 @@ async def test_command_gets_the_exact_environment_and_no_input(monkeypatch: pyte
     assert await run(["sh", "-c", "cat; echo $INHERITED"]) == b"yes\n"
 
 
+async def test_python_is_unbuffered_unless_the_caller_decides(monkeypatch: pytest.MonkeyPatch) -> None:
+    command = ["sh", "-c", "echo ${PYTHONUNBUFFERED-unset}"]
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    assert await run(command) == b"1\n"
+    assert await run(command, env={"PATH": os.defpath}) == b"unset\n"
+    monkeypatch.setenv("PYTHONUNBUFFERED", "")
+    assert await run(command) == b"\n"
+
+
 @pytest.mark.parametrize(
     ("target", "wrapper"),
     [
@@ -89,10 +100,10 @@ async def test_command_gets_the_exact_environment_and_no_input(monkeypatch: pyte
 async def test_command_that_sends_sigkill_leaves_no_process(
     tmp_path: Path, fifo: int, target: str, wrapper: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
+    monkeypatch.setattr(process_group, "BACKGROUND_TIMEOUT_S", 0.01)
     script = f'"$@" | (read -r started; kill -s KILL {target})'
     with pytest.raises(subprocess.CalledProcessError, match="SIGKILL"):
-        await run(["sh", "-c", script, "sh", *wrapper, *QUIET_TREE], tmp_path)
+        await run(["sh", "-c", script, "sh", *wrapper, *QUIET_TREE], tmp_path, grace_s=0.01)
     assert os.read(fifo, 1) == b""
 
 
@@ -107,7 +118,7 @@ async def test_leaving_the_block_ends_a_paused_group(tmp_path: Path, fifo: int) 
 
 
 async def test_forwards_both_outputs_and_gives_up_on_background_processes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
+    monkeypatch.setattr(process_group, "BACKGROUND_TIMEOUT_S", 0.01)
     output: asyncio.Queue[bytes] = asyncio.Queue()
     command = ["sh", "-c", r"printf 'a\377'; printf b >&2; sleep 600 & exit 3"]
     with ProcessGroup(command, None, None) as group, pytest.raises(subprocess.CalledProcessError, match="status 3"):
@@ -116,7 +127,7 @@ async def test_forwards_both_outputs_and_gives_up_on_background_processes(monkey
 
 
 async def test_forwards_what_a_filter_writes_after_the_command_has_exited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 600, raising=False)
+    monkeypatch.setattr(process_group, "BACKGROUND_TIMEOUT_S", 600)
     output: asyncio.Queue[bytes] = asyncio.Queue()
     # This is the worst case of `exec > >(tee build.log)`: the filter starts only when the shell has been reaped.
     command = ["sh", "-c", "echo last line | (while kill -0 $$ 2>/dev/null; do :; done; cat) &"]
@@ -140,8 +151,8 @@ async def test_ends_although_a_process_outside_the_session_keeps_writing(tmp_pat
 
 @needs_setsid
 async def test_daemon_ends_with_the_command(tmp_path: Path, fifo: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
-    await run(["sh", "-c", '(setsid "$@" 2>&1 &) | head -n 1', "sh", *QUIET_TREE], tmp_path)
+    monkeypatch.setattr(process_group, "BACKGROUND_TIMEOUT_S", 0.01)
+    await run(["sh", "-c", '(setsid "$@" 2>&1 &) | head -n 1', "sh", *QUIET_TREE], tmp_path, grace_s=0.01)
     assert os.read(fifo, 1) == b""
 
 
@@ -149,7 +160,6 @@ async def test_daemon_ends_with_the_command(tmp_path: Path, fifo: int, monkeypat
 async def test_daemon_can_clean_up_after_the_command_has_exited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
     monkeypatch.setattr(process_group, "MAX_LATE_BYTES", 0)  # This skips the wait for late output.
     await run(["sh", "-c", '(setsid "$@" 2>/dev/null &) | head -n 1', "sh", *CLEANS_UP], tmp_path)
     assert (tmp_path / "terminated").exists()
@@ -157,7 +167,6 @@ async def test_daemon_can_clean_up_after_the_command_has_exited(
 
 @needs_setsid
 async def test_stopped_daemon_can_clean_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
     monkeypatch.setattr(process_group, "MAX_LATE_BYTES", 0)
     daemon = ["sh", "-c", "trap ': >terminated; exit' TERM; echo $$; kill -s STOP $$"]
     script = """
@@ -169,7 +178,6 @@ async def test_stopped_daemon_can_clean_up(tmp_path: Path, monkeypatch: pytest.M
 
 
 async def test_large_output_does_not_block_cleanup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
     monkeypatch.setattr(process_group, "MAX_LATE_BYTES", 0)
     # With one read per poll interval, this output would outlast the grace period.
     cleanup = "head -c 64000000 /dev/zero >&2; : >terminated; exit"
@@ -185,10 +193,12 @@ async def test_daemon_can_clean_up_after_cancellation_of_wait_for_late_output(
     async def cancel(_: ProcessGroup) -> bytes:
         raise asyncio.CancelledError
 
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
     monkeypatch.setattr(ProcessGroup, "_read_late_output", cancel)
-    with pytest.raises(asyncio.CancelledError):
-        await run(["sh", "-c", '(setsid "$@" 2>/dev/null &) | head -n 1', "sh", *CLEANS_UP], tmp_path)
+    command = ["sh", "-c", '(setsid "$@" 2>/dev/null &) | head -n 1', "sh", *CLEANS_UP]
+    with ProcessGroup(command, tmp_path, None, grace_s=30) as group:
+        with pytest.raises(asyncio.CancelledError):
+            await group.forward_output(asyncio.Queue().put)
+        await group.terminate()
     assert (tmp_path / "terminated").exists()
 
 
@@ -196,9 +206,9 @@ async def test_daemon_can_clean_up_after_cancellation_of_wait_for_late_output(
 async def test_daemon_that_keeps_forking_ends_with_the_command(
     tmp_path: Path, fifo: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
+    monkeypatch.setattr(process_group, "BACKGROUND_TIMEOUT_S", 0.01)
     (tmp_path / "fork.sh").write_text("if [ $1 -lt 30000 ]; then sh fork.sh $(($1 + 1)) & else echo survived >&3; fi")
-    await run(["sh", "-c", "setsid sh fork.sh 0 3>fifo; :"], tmp_path)
+    await run(["sh", "-c", "setsid sh fork.sh 0 3>fifo; :"], tmp_path, grace_s=0.01)
     assert os.read(fifo, 8) == b""
 
 
@@ -208,32 +218,52 @@ async def test_orphan_is_reaped_and_its_status_is_ignored() -> None:
 
 
 @in_any_group
-async def test_cancellation_ends_all_processes(
-    tmp_path: Path, fifo: int, command: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 0.01)
+async def test_termination_ends_all_processes(tmp_path: Path, fifo: int, command: list[str]) -> None:
     output: asyncio.Queue[bytes] = asyncio.Queue()
-    with ProcessGroup(command, tmp_path, None) as group:
+    with ProcessGroup(command, tmp_path, None, grace_s=0.01) as group:
         task = asyncio.create_task(group.forward_output(output.put))
         await output.get()
         task.cancel()
-        await asyncio.wait([task])
-    assert os.read(fifo, 1) == b""
+        await group.terminate()
+        assert os.read(fifo, 1) == b""
 
 
 @pytest.mark.parametrize("wrapper", [NEW_GROUP, pytest.param(DAEMON, marks=needs_setsid)], ids=["new group", "daemon"])
-async def test_cancellation_lets_every_group_clean_up(
-    tmp_path: Path, wrapper: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(process_group, "GRACE_PERIOD_S", 30)
+async def test_termination_lets_every_group_clean_up(tmp_path: Path, wrapper: list[str]) -> None:
     output: asyncio.Queue[bytes] = asyncio.Queue()
     outer = ["sh", "-c", '"$@"; echo done', "sh"]
-    with ProcessGroup([*outer, *wrapper, *CLEANS_UP], tmp_path, None) as group:
+    with ProcessGroup([*outer, *wrapper, *CLEANS_UP], tmp_path, None, grace_s=30) as group:
         task = asyncio.create_task(group.forward_output(output.put))
         await output.get()
         task.cancel()
-        await asyncio.wait([task])
+        await group.terminate()
     assert (tmp_path / "terminated").exists()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs the list of processes")
+async def test_background_process_that_ignores_sigint_can_clean_up(tmp_path: Path) -> None:
+    output: asyncio.Queue[bytes] = asyncio.Queue()
+    with ProcessGroup(["sh", "-c", '"$@" & wait', "sh", *CLEANS_UP], tmp_path, None, grace_s=30) as group:
+        task = asyncio.create_task(group.forward_output(output.put))
+        await output.get()
+        task.cancel()
+        await group.terminate(signal.SIGINT)
+    assert (tmp_path / "terminated").exists()
+
+
+async def test_child_of_a_stopped_command_gets_one_signal_and_the_whole_grace_period(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(process_group, "BACKGROUND_TIMEOUT_S", 0)
+    child = "trap 'sleep 0.2 && echo clean; exit' HUP; (echo started; sleep 600) & wait"
+    output: asyncio.Queue[bytes] = asyncio.Queue()
+    with ProcessGroup(["sh", "-c", 'sh -c "$0" & wait', child], None, None, grace_s=30) as group:
+        task = asyncio.create_task(group.forward_output(output.put))
+        await output.get()
+        group.stop(signal.SIGHUP)
+        with pytest.raises(subprocess.CalledProcessError, match="SIGHUP"):
+            await task
+    assert output.get_nowait() == b"clean\n"
 
 
 @pytest.mark.integration
@@ -241,7 +271,7 @@ async def test_cancellation_lets_every_group_clean_up(
 def test_death_of_the_worker_ends_all_processes(tmp_path: Path, fifo: int, command: list[str]) -> None:
     script = f"""
 import asyncio, os
-from durable_streams_client.streams.process_group import ProcessGroup
+from durable_streams_client.processes.group import ProcessGroup
 group = ProcessGroup({command!r}, {str(tmp_path)!r}, None)
 asyncio.run(group.forward_output(lambda _: os.kill(os.getpid(), 9)))
 """
@@ -253,7 +283,7 @@ asyncio.run(group.forward_output(lambda _: os.kill(os.getpid(), 9)))
 def test_death_of_a_worker_that_has_forked_ends_the_command(tmp_path: Path, fifo: int) -> None:
     script = f"""
 import asyncio, os
-from durable_streams_client.streams.process_group import ProcessGroup
+from durable_streams_client.processes.group import ProcessGroup
 group = ProcessGroup({QUIET_TREE!r}, {str(tmp_path)!r}, None)
 if os.fork() == 0:
     os.read(0, 1)
@@ -270,7 +300,7 @@ def test_death_of_the_worker_during_the_start_ends_the_command(tmp_path: Path, f
     # The worker stalls after the call that passes the command on, to the system or to the guard. The command kills it.
     script = f"""
 import os, signal, sys
-from durable_streams_client.streams.process_group import ProcessGroup
+from durable_streams_client.processes.group import ProcessGroup
 command = ["sh", "-c", "exec 3>fifo; kill -s KILL $0; sleep 5; echo survived >&3", str(os.getpid())]
 
 def stall(frame, event, _):
@@ -289,7 +319,7 @@ ProcessGroup(command, {str(tmp_path)!r}, None)
 def test_cancellation_spares_a_process_that_reuses_the_pid_of_the_command() -> None:
     script = """
 import asyncio, contextlib, os, pathlib, subprocess
-from durable_streams_client.streams.process_group import ProcessGroup
+from durable_streams_client.processes.group import ProcessGroup
 
 async def reuse_pid_and_cancel(output):
     global unrelated
@@ -301,6 +331,7 @@ async def reuse_pid_and_cancel(output):
     pathlib.Path("/proc/sys/kernel/ns_last_pid").write_text(str(command - 1))
     unrelated = subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True)
     assert unrelated.pid == command
+    await group.terminate()
     raise asyncio.CancelledError
 
 with ProcessGroup(["sh", "-c", "sleep 600 & echo $$ $!; wait"], None, None) as group:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from durable_streams_client.streams import process_runner
-from durable_streams_client.streams.process_runner import ProcessRunner
+from durable_streams_client.processes import runner as process_runner
+from durable_streams_client.processes.runner import ProcessRunner
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio")]
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio")]
 @pytest.fixture
 def runner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProcessRunner]:
     monkeypatch.chdir(tmp_path)
-    with contextlib.closing(ProcessRunner()) as runner:
+    with contextlib.closing(ProcessRunner(grace_s=600)) as runner:
         yield runner
 
 
@@ -41,7 +41,7 @@ async def test_command_need_not_read_its_input(runner: ProcessRunner) -> None:
 async def test_ends_a_background_process_that_holds_unread_input(
     runner: ProcessRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process_runner, "GRACE_PERIOD_S", 0.01)
+    monkeypatch.setattr(process_runner, "BACKGROUND_TIMEOUT_S", 0.01)
     script = "exec 3<&0; sleep 600 & echo $! >pid; exit 3"
     assert await asyncio.wait_for(run(runner, script, bytes(4 * 1024 * 1024)), 20) == 3
     with pytest.raises(ProcessLookupError):
@@ -72,7 +72,7 @@ async def test_replaces_a_guard_that_is_killed_between_commands(runner: ProcessR
 async def test_kills_a_command_that_ignores_sigterm(
     runner: ProcessRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, grace_s: float, cancellations: int
 ) -> None:
-    monkeypatch.setattr(process_runner, "TERMINATION_GRACE_S", grace_s)
+    monkeypatch.setattr(runner, "_grace_s", grace_s)
     os.mkfifo(tmp_path / "fifo")
     task = asyncio.create_task(run(runner, "trap '' TERM; echo $$ >fifo; exec sleep 120"))
     pid = int(await asyncio.to_thread((tmp_path / "fifo").read_text))
