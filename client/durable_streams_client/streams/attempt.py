@@ -303,8 +303,10 @@ class Attempt:
         # Attempts need stream IDs, which other servers lack. A new client must not drop the job after a proxy's 404.
         self._session.expect_own_server()
         head = await self._session.transport.head(self._stream.path, self._session.timeout(None))
-        if head.closed or has_final_marker(head.job):
+        if head.closed:
             raise JobEndedError(self._describe_end(head.job))
+        if has_final_marker(head.job):
+            raise JobEndedError(f"the job {self._stream.path!r} has {head.job.status}, although its stream is open")
         if not is_json(head.content_type):
             raise ValueError(
                 f"cannot start an attempt: {self._stream.path!r} is a {head.content_type} stream; "
@@ -494,7 +496,7 @@ class Attempt:
         self._needs_cause = False
 
     def _describe_end(self, job: JobInfo) -> str:
-        """Return the error message for a job that has ended."""
+        """Return the error message for a job whose stream is closed."""
         if job == JobInfo("failed", self.number, WORKER_LOST):
             return (
                 f"the job {self._stream.path!r} has failed ({WORKER_LOST}): attempt {self.number} lost its lease, "
@@ -559,7 +561,7 @@ def _describe_status(path: str, job: JobInfo) -> str:
     if job.reason == NO_WORKER:
         return f"the job {path!r} has failed ({NO_WORKER}): its stream lease has expired, and its stream is closed"
     reason = f" ({job.reason})" if job.reason else ""
-    return f"the job {path!r} has {job.status}{reason}"
+    return f"the job {path!r} has {job.status}{reason}: its stream is closed"
 
 
 async def _forward[T](source: AsyncIterable[T], items: asyncio.Queue[T]) -> None:
