@@ -42,7 +42,8 @@ class LiveCursor:
     Use it as a context manager. Entering it registers a watch before the first read, so that no change is missed.
 
     The first read is linearizable, so a client that comes from another node never sees an older state. One read per
-    half TTL is also linearizable, because that renews the TTL: a stream with a live reader does not expire.
+    half TTL is also linearizable, because that renews the TTL: a stream with a live reader does not expire. If a
+    page shows that the TTL has been set or shortened, the next renewal moves forward.
 
     Attributes:
         path: The stream's path.
@@ -60,7 +61,10 @@ class LiveCursor:
         "_on_stale",
         "_push",
         "_renewal_due_s",
+        "_renewal_waiter",
+        "_renewed_s",
         "_streams",
+        "_ttl_s",
         "_was_up_to_date",
         "_watch",
         "is_cancelled",
@@ -104,6 +108,10 @@ class LiveCursor:
         self._has_timed_out = False
         self._renewal_due_s = -inf
         """The event loop time from which the next read is linearizable."""
+        self._renewed_s = -inf
+        self._ttl_s: int | None = None
+        """The TTL from which ``_renewal_due_s`` was computed."""
+        self._renewal_waiter: asyncio.Future[None] | None = None
 
     def __enter__(self) -> Self:
         self._watch.__enter__()
@@ -150,12 +158,22 @@ class LiveCursor:
         """Look up the stream linearizably, which renews its TTL. Return an empty page at its tail, or a rejection.
 
         The lookup may run concurrently with ``read`` and with pushes. Call it before the first read, and again after
-        each ``renewal_delay_s``.
+        each ``wait_for_renewal``.
         """
         result = await self._read_at(OffsetSentinel.NOW, None, linearizable=True)
         if self.position is OffsetSentinel.NOW and isinstance(result, Page):
             self.position = result.next
         return result
+
+    async def wait_for_renewal(self) -> None:
+        """Wait until the TTL must be renewed."""
+        loop = asyncio.get_running_loop()
+        self._renewal_waiter = loop.create_future()
+        timer = loop.call_later(max(0, self.renewal_delay_s), self._wake_renewal_waiter)
+        try:
+            await self._renewal_waiter
+        finally:
+            timer.cancel()
 
     def advance(self, page: Page) -> bool:
         """Move past the page that ``read`` returned. Return whether the page tells the client anything new."""
@@ -214,13 +232,31 @@ class LiveCursor:
             return NotFound()
         self.stream_id = result.stream_id
         if linearizable:
-            self._renewal_due_s = started_s + (result.ttl_s / 2 if result.ttl_s else IDLE_RENEWAL_S)
+            self._renewed_s = started_s
+            self._schedule_renewal(result.ttl_s)
+        elif result.ttl_s != self._ttl_s and self._is_shorter(result.ttl_s):
+            self._schedule_renewal(result.ttl_s)
+            self._wake_renewal_waiter()
         return result
+
+    def _is_shorter(self, ttl_s: int | None) -> bool:
+        """Return whether a TTL needs an earlier renewal. A longer one is ignored, because a page may be stale."""
+        return ttl_s is not None and (self._ttl_s is None or ttl_s < self._ttl_s)
+
+    def _schedule_renewal(self, ttl_s: int | None) -> None:
+        self._ttl_s = ttl_s
+        self._renewal_due_s = self._renewed_s + (ttl_s / 2 if ttl_s else IDLE_RENEWAL_S)
+
+    def _wake_renewal_waiter(self) -> None:
+        if self._renewal_waiter is not None and not self._renewal_waiter.done():
+            self._renewal_waiter.set_result(None)
 
     def _on_notification(self, page: Page | None) -> None:
         # Only a read can cut a page to the limit.
         if page is None or not self.is_parked or page.stream_id != self.stream_id or self._limit is not None:
             page = None
+        elif page.ttl_s != self._ttl_s and self._is_shorter(page.ttl_s):
+            page = None  # The read schedules the renewal.
         elif page.start != self.position:
             assert isinstance(self.position, Offset)
             page = page.slice_from(self.position)

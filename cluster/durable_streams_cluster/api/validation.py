@@ -164,6 +164,12 @@ def validate_expires_at(unix_ms: int, field: str) -> int:
     return unix_ms
 
 
+def check_lifetime_is_changeable(path: str) -> None:
+    """Reject a change to the lifetime of an internal stream, which the feature that owns it manages."""
+    if path.startswith(RESERVED_PREFIX):
+        raise BadRequest("path", "begins with __ds, so its lifetime cannot be changed")
+
+
 def check_single_expiry(ttl_s: int | None, expires_at_ms: int | None, field: str, other_field: str) -> None:
     """Reject a request that sets both a TTL and an expiry time."""
     if ttl_s is not None and expires_at_ms is not None:

@@ -23,7 +23,7 @@ from durable_streams_cluster.common.errors import UnknownFormat
 MIN_FEATURE_LEVEL = 1
 """The level that every build supports."""
 
-ADDED_AT_LEVEL: Final[Mapping[str, int]] = {}
+ADDED_AT_LEVEL: Final[Mapping[str, int]] = {"SetLifetime": 2, "LifetimeSet": 2}
 """The feature level of each addition, by name: ``Class``, ``Class.field``, ``Enum.MEMBER`` or the name of a call."""
 
 RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.NamedTupleType)
@@ -162,7 +162,7 @@ def _omit_from_array(items: list[object], fields: tuple[_Field, ...]) -> list[ob
 
 
 def _make_encoder(encode: Callable[[object], bytes]) -> Callable[[object], bytes]:
-    if not ADDED_AT_LEVEL:
+    if not any("." in name for name in ADDED_AT_LEVEL):  # A new class has no fields to omit.
         return encode
     return lambda value: encode(omit_unused_fields(value))
 

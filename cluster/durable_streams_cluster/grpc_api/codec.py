@@ -25,6 +25,7 @@ from durable_streams_cluster.streams.commands import (
     Producer,
     RenewLease,
     ReplaceMetadata,
+    SetLifetime,
     WriteCommand,
 )
 from durable_streams_cluster.streams.offsets import Offset
@@ -33,6 +34,7 @@ from durable_streams_cluster.streams.outcomes import (
     Created,
     Deleted,
     LeaseRenewed,
+    LifetimeSet,
     MetadataReplaced,
     Outcome,
     SlotsAssigned,
@@ -42,7 +44,9 @@ from durable_streams_cluster.streams.outcomes import (
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
 
-SmallWrite = pb.DeleteRequest | pb.TrimRequest | pb.ReplaceMetadataRequest | pb.RenewLeaseRequest
+SmallWrite = (
+    pb.DeleteRequest | pb.TrimRequest | pb.ReplaceMetadataRequest | pb.SetLifetimeRequest | pb.RenewLeaseRequest
+)
 """The write requests that are decoded at once, because they need neither a thread nor a stream's metadata."""
 WriteOperation = pb.CreateRequest | pb.AppendRequest | SmallWrite
 
@@ -51,6 +55,7 @@ REQUIRED_SCOPES: Mapping[type, Operation] = {
     pb.DeleteRequest: "delete",
     pb.TrimRequest: "delete",
     pb.ReplaceMetadataRequest: "append",
+    pb.SetLifetimeRequest: "delete",
     pb.RenewLeaseRequest: "append",
     pb.HeadRequest: "read",
     pb.ReadRequest: "read",
@@ -81,7 +86,7 @@ def body_size(request: WriteOperation) -> int:
             return len(request.body) + len(request.metadata.encode()) + len(request.lease.final_message)
         case pb.DeleteRequest() | pb.TrimRequest():
             return 0
-        case pb.ReplaceMetadataRequest():
+        case pb.ReplaceMetadataRequest() | pb.SetLifetimeRequest():
             return len(request.metadata.encode())
         case pb.RenewLeaseRequest():
             return len(request.final_message)
@@ -96,6 +101,8 @@ def decode_small_write(request: SmallWrite, limits: Limits) -> WriteCommand:
             return validation.parse_trim(request.path, request.offset, "offset")
         case pb.ReplaceMetadataRequest():
             return _decode_replace_metadata(request)
+        case pb.SetLifetimeRequest():
+            return _decode_set_lifetime(request)
         case pb.RenewLeaseRequest():
             return _decode_renew_lease(request, limits)
 
@@ -122,20 +129,11 @@ def decode_create(
     See ``http_api.requests.decode_create`` for ``source_type`` and ``owner``.
     """
     validation.check_body_size(len(request.body), limits)
-    ttl_s = validation.validate_ttl(request.ttl_s, "ttl_s") if request.HasField("ttl_s") else None
-    expires_at_ms = (
-        validation.validate_expires_at(request.expires_at_ms, "expires_at_ms")
-        if request.HasField("expires_at_ms")
-        else None
-    )
-    validation.check_single_expiry(ttl_s, expires_at_ms, "ttl_s", "expires_at_ms")
+    ttl_s, expires_at_ms = _decode_lifetime(request)
     content_type = _decode_content_type(request, limits)
     if (request.body or request.lease.final_message) and content_type is None and fork is not None:
         content_type = source_type
     body = validation.encode_body(request.body, content_type) if request.body else b""
-    metadata = (
-        validation.encode_metadata(request.metadata.encode(), "metadata") if request.HasField("metadata") else None
-    )
     return Create(
         request.path,
         content_type,
@@ -145,7 +143,7 @@ def decode_create(
         body,
         fork,
         owner=owner,
-        user_metadata=metadata,
+        user_metadata=_decode_metadata(request),
         lease=_decode_stream_lease(request, content_type),
     )
 
@@ -188,6 +186,40 @@ def _decode_replace_metadata(request: pb.ReplaceMetadataRequest) -> ReplaceMetad
         validation.encode_metadata(request.metadata.encode(), "metadata"),
         validation.parse_metadata_precondition(request.if_match if request.HasField("if_match") else None, "if_match"),
     )
+
+
+def _decode_set_lifetime(request: pb.SetLifetimeRequest) -> SetLifetime:
+    """Validate a change of lifetime and convert it to a command."""
+    validation.check_lifetime_is_changeable(request.path)
+    ttl_s, expires_at_ms = _decode_lifetime(request)
+    if ttl_s is None and expires_at_ms is None and not request.never:
+        raise BadRequest("lifetime", "is required: set ttl_s, expires_at_ms or never")
+    stream_id = None
+    if request.HasField("expected_stream_id"):
+        stream_id = validation.validate_stream_id(request.expected_stream_id, "expected_stream_id")
+    return SetLifetime(
+        request.path,
+        ttl_s,
+        expires_at_ms,
+        _decode_metadata(request),
+        validation.parse_metadata_precondition(request.if_match if request.HasField("if_match") else None, "if_match"),
+        expected_stream_id=stream_id,
+    )
+
+
+def _decode_lifetime(request: pb.CreateRequest | pb.SetLifetimeRequest) -> tuple[int | None, int | None]:
+    """Return the ``(ttl_s, expires_at_ms)`` of a request."""
+    ttl_s = expires_at_ms = None
+    if request.HasField("ttl_s"):
+        ttl_s = validation.validate_ttl(request.ttl_s, "ttl_s")
+    if request.HasField("expires_at_ms"):
+        expires_at_ms = validation.validate_expires_at(request.expires_at_ms, "expires_at_ms")
+    validation.check_single_expiry(ttl_s, expires_at_ms, "ttl_s", "expires_at_ms")
+    return ttl_s, expires_at_ms
+
+
+def _decode_metadata(request: pb.CreateRequest | pb.SetLifetimeRequest) -> str | None:
+    return validation.encode_metadata(request.metadata.encode(), "metadata") if request.HasField("metadata") else None
 
 
 def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
@@ -313,6 +345,7 @@ EncodedOutcome = (
     | pb.DeleteResponse
     | pb.TrimResponse
     | pb.ReplaceMetadataResponse
+    | pb.SetLifetimeResponse
     | pb.RenewLeaseResponse
     | pb.Error
 )
@@ -321,6 +354,7 @@ _RESULT_FIELDS: Mapping[type, str] = {
     pb.DeleteResponse: "delete",
     pb.TrimResponse: "trim",
     pb.ReplaceMetadataResponse: "replace_metadata",
+    pb.SetLifetimeResponse: "set_lifetime",
     pb.RenewLeaseResponse: "renew_lease",
     pb.Error: "error",
 }
@@ -346,6 +380,8 @@ def encode_outcome(outcome: Outcome) -> EncodedOutcome:
             return pb.TrimResponse(first_offset=str(first_offset))
         case MetadataReplaced(version):
             return pb.ReplaceMetadataResponse(metadata_version=version)
+        case LifetimeSet(version):
+            return pb.SetLifetimeResponse(metadata_version=version)
         case LeaseRenewed(duration_ms):
             return pb.RenewLeaseResponse(duration_ms=duration_ms)
         case Updated() | SlotsAssigned() | SlotsConflict():

@@ -330,7 +330,7 @@ class FollowCall:
                 read.queue = self._live_queue
             is_first = False
             cursor.mark_stale()
-            await asyncio.sleep(cursor.renewal_delay_s)
+            await cursor.wait_for_renewal()
 
     def _try_push(self, read: _Read, page: Page) -> bool:
         size = page.next.position - page.start.position

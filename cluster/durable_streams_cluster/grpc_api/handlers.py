@@ -201,6 +201,8 @@ class StreamsHandlers:
         principal.check(codec.REQUIRED_SCOPES[type(request)], path)
         if type(request) is pb.ReplaceMetadataRequest and parse_compaction_request(request.metadata) is not None:
             principal.check("delete", request.path)  # Compaction discards history, as a trim does.
+        if type(request) is pb.SetLifetimeRequest and request.HasField("metadata"):
+            principal.check("append", path)
 
     def authorize_prefix(self, request: prefixes.PrefixRequest, principal: Principal) -> None:
         """Validate a request for a prefix, and check the principal's scopes for it."""

@@ -35,6 +35,7 @@ from durable_streams_cluster.streams.commands import (
     Delete,
     RenewLease,
     ReplaceMetadata,
+    SetLifetime,
     Trim,
     WriteCommand,
 )
@@ -68,6 +69,7 @@ class LinkGuard:
             Delete: lambda _: None,
             Trim: lambda trim: _check_offset(Offset(trim.generation, trim.before), "offset"),
             ReplaceMetadata: _check_replace_metadata,
+            SetLifetime: _check_set_lifetime,
         }
         """The check of each command other than ``Append`` that a gateway may send, by its exact type."""
 
@@ -130,9 +132,7 @@ class LinkGuard:
     def _check_create(self, command: Create) -> None:
         validation.check_body_size(len(command.body), self._limits)
         self._check_content(b"", command.content_type)
-        validation.validate_ttl(command.ttl_s or 0, "ttl_s")
-        validation.validate_expires_at(command.expires_at_ms or 0, "expires_at_ms")
-        validation.check_single_expiry(command.ttl_s, command.expires_at_ms, "ttl_s", "expires_at_ms")
+        _check_lifetime(command)
         if len(command.owner or "") > MAX_OWNER_CHARS:
             raise BadRequest("owner", f"is longer than {MAX_OWNER_CHARS} characters")
         validate_integer(command.intent_id or 0, "intent_id")
@@ -230,6 +230,22 @@ def _check_offset(offset: Offset, field: str) -> None:
 def _check_replace_metadata(command: ReplaceMetadata) -> None:
     _check_metadata(command.user_metadata)
     validation.parse_metadata_precondition(command.if_match, "if_match")
+
+
+def _check_set_lifetime(command: SetLifetime) -> None:
+    validation.check_lifetime_is_changeable(command.path)
+    _check_lifetime(command)
+    if command.user_metadata is not None:
+        _check_metadata(command.user_metadata)
+    validation.parse_metadata_precondition(command.if_match, "if_match")
+    if command.expected_stream_id is not None:
+        validation.validate_stream_id(command.expected_stream_id, "expected_stream_id")
+
+
+def _check_lifetime(command: Create | SetLifetime) -> None:
+    validation.validate_ttl(command.ttl_s or 0, "ttl_s")
+    validation.validate_expires_at(command.expires_at_ms or 0, "expires_at_ms")
+    validation.check_single_expiry(command.ttl_s, command.expires_at_ms, "ttl_s", "expires_at_ms")
 
 
 def _check_metadata(stored: str) -> None:

@@ -59,6 +59,9 @@ class _StreamsServicer(StreamsServicer):
     async def ReplaceMetadata(self, request: pb.ReplaceMetadataRequest, context: Context) -> pb.ReplaceMetadataResponse:  # noqa: N802
         return cast("pb.ReplaceMetadataResponse", await self._execute("ReplaceMetadata", request, context))
 
+    async def SetLifetime(self, request: pb.SetLifetimeRequest, context: Context) -> pb.SetLifetimeResponse:  # noqa: N802
+        return cast("pb.SetLifetimeResponse", await self._execute("SetLifetime", request, context))
+
     async def Trim(self, request: pb.TrimRequest, context: Context) -> pb.TrimResponse:  # noqa: N802
         return cast("pb.TrimResponse", await self._execute("Trim", request, context))
 

@@ -196,6 +196,9 @@ class HttpApp:
                 "stream.head": Route(_require("read"), self._head, is_stream_route=True),
                 "stream.replace_metadata": self._update_route("append", self._replace_metadata, "If-Match"),
                 "stream.renew_lease": self._update_route("append", self._renew_lease, "Stream-Expected-Id"),
+                "stream.set_lifetime": self._update_route(
+                    "delete", self._set_lifetime, "If-Match", "Stream-Expected-Id"
+                ),
                 "stream.trim": self._update_route("delete", self._trim, "Stream-Trim-Before"),
                 "stream.delete": self._update_route("delete", self._delete),
                 "stream.list": Route(_authorize_list, self._list),
@@ -402,6 +405,8 @@ class HttpApp:
             return "stream.trim", path
         if request.method == "PATCH" and b"stream-lease" in request.headers:
             return "stream.renew_lease", path
+        if request.method == "PATCH" and (b"stream-ttl" in request.headers or b"stream-expires-at" in request.headers):
+            return "stream.set_lifetime", path
         return _STREAM_ROUTES[request.method], path
 
     def _origin(self, scope: Scope, headers: Headers, mount: bytes) -> bytes:
@@ -518,6 +523,13 @@ class HttpApp:
         if user_metadata.parse_compaction_request(command.user_metadata) is not None:
             principal.check("delete", path)  # Compaction discards history, as a trim does.
         self.auth.charge(principal, append_bytes=len(command.user_metadata))
+        return responses.from_outcome(await self._submit(request, command))
+
+    async def _set_lifetime(self, request: Request, path: str, principal: Principal) -> Response:
+        command = requests.decode_set_lifetime(path, request.headers)
+        if command.user_metadata is not None:
+            principal.check("append", path)
+            self.auth.charge(principal, append_bytes=len(command.user_metadata))
         return responses.from_outcome(await self._submit(request, command))
 
     async def _renew_lease(self, request: Request, path: str, principal: Principal) -> Response:

@@ -26,6 +26,7 @@ from durable_streams_cluster.streams.commands import (
     LeaseTerms,
     RenewLease,
     ReplaceMetadata,
+    SetLifetime,
     Trim,
 )
 from durable_streams_cluster.streams.offsets import Offset
@@ -229,15 +230,34 @@ def _reject_headers(headers: Headers, names: Iterable[str], rule: str) -> None:
 
 
 def decode_replace_metadata(path: str, headers: Headers) -> ReplaceMetadata:
-    """Decode a PATCH request without Stream-Lease (a protocol extension)."""
+    """Decode a PATCH request that only replaces the user metadata (a protocol extension)."""
     _reject_headers(headers, _LEASE_TERMS_HEADERS, "requires Stream-Lease on PATCH")
     if has_body(headers):
         raise BadRequest("body", "must be empty on PATCH; send the JSON object in the Stream-Metadata header")
-    _reject_headers(headers, _UNSUPPORTED_PATCH_HEADERS, "is not supported on PATCH, which replaces only the metadata")
+    _reject_headers(headers, _UNSUPPORTED_PATCH_HEADERS, "is not supported on PATCH")
     user_metadata = h.user_metadata(headers)
     if user_metadata is None:
-        raise BadRequest("Stream-Metadata", "is required on PATCH; send {} to clear the metadata")
+        raise BadRequest("Stream-Metadata", "or a lifetime is required on PATCH; send {} to clear the metadata")
     return ReplaceMetadata(path, user_metadata, h.metadata_if_match(headers))
+
+
+def decode_set_lifetime(path: str, headers: Headers) -> SetLifetime:
+    """Decode a PATCH request with Stream-TTL or Stream-Expires-At (a protocol extension)."""
+    _reject_headers(headers, (*_LEASE_TERMS_HEADERS, "Stream-Closed"), "cannot be combined with a lifetime on PATCH")
+    if has_body(headers):
+        raise BadRequest("body", "must be empty with a lifetime on PATCH")
+    is_removed = headers.get(b"stream-ttl") == b"none"
+    ttl_s = None if is_removed else h.ttl(headers)
+    expires_at_ms = h.expires_at(headers)
+    validation.check_single_expiry(0 if is_removed else ttl_s, expires_at_ms, "Stream-TTL", "Stream-Expires-At")
+    return SetLifetime(
+        path,
+        ttl_s,
+        expires_at_ms,
+        h.user_metadata(headers),
+        h.metadata_if_match(headers),
+        expected_stream_id=h.expected_stream_id(headers),
+    )
 
 
 def decode_trim(path: str, headers: Headers) -> Trim:

@@ -37,6 +37,7 @@ from durable_streams_cluster.streams.outcomes import (
     LeaseExpired,
     LeaseNotHeld,
     LeaseRenewed,
+    LifetimeSet,
     MetadataReplaced,
     MetadataVersionMismatch,
     NotFound,
@@ -295,7 +296,7 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             return created(outcome, location)
         case Trimmed(first):
             return Response(204, [*COMMON, first_offset(first)])
-        case MetadataReplaced(version):
+        case MetadataReplaced(version) | LifetimeSet(version):
             return Response(204, [*COMMON, metadata_version(version)])
         case LeaseRenewed(duration_ms):
             return Response(204, [*COMMON, lease_duration(duration_ms)])

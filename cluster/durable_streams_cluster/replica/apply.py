@@ -21,6 +21,7 @@ from durable_streams_cluster.streams.commands import (
     Create,
     ExpireLease,
     ReplaceMetadata,
+    SetLifetime,
     Stamp,
     is_expensive_to_apply,
 )
@@ -131,7 +132,7 @@ class Applier[W]:
                 outcomes.append(applied.outcome)
                 effects.changed_paths += applied.changed_paths
                 effects.listing_changes += _find_listing_changes(group, writes)
-                if writes and isinstance(group, Create | ReplaceMetadata) and group.user_metadata is not None:
+                if writes and isinstance(group, Create | ReplaceMetadata | SetLifetime) and group.user_metadata:
                     effects.metadata_changes.append((group.path, group.user_metadata))
                 expensive_count += is_expensive_to_apply(group)
             store.stage(effects.batch, writes)
@@ -161,7 +162,7 @@ def _check_results(entry: Entry, outcomes: list[Outcome | RetryableRejection], w
 
 
 def _find_listing_changes(command: Command, writes: Sequence[Write]) -> Iterator[str]:
-    """Yield the path of each stream that a command creates, deletes or closes, or whose metadata or marker it sets."""
+    """Yield the path of each stream that a command creates, deletes or closes, or whose other properties it sets."""
     for write in writes:
         if type(write) is PutUserMetadata and type(command) is ExpireLease:  # The final message is a job marker.
             yield command.path
@@ -172,7 +173,7 @@ def _find_listing_changes(command: Command, writes: Sequence[Write]) -> Iterator
         elif type(write) is PutMeta:
             is_closed_by_expiry = type(command) is ExpireLease and write.meta.closed
             # A stream with forks is only marked as deleted.
-            if write.meta.deleted or is_closed_by_expiry or type(command) is ReplaceMetadata:
+            if write.meta.deleted or is_closed_by_expiry or isinstance(command, ReplaceMetadata | SetLifetime):
                 yield write.meta.path
 
 

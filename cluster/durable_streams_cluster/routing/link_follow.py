@@ -21,8 +21,8 @@ async def follow_stream(request: Follow, streams: StreamService, throttle: Reply
     try:
         with LiveCursor(streams, request.path, request.at or OffsetSentinel.NOW) as cursor:
             while isinstance(page := await throttle.read_when_sendable(request.id, cursor.read, None), Page):
-                if cursor.advance(page):
-                    throttle.link.send(encode(FollowPage(request.id, replace(page, encoded={}))), request.id)
+                cursor.advance(page)  # Even an empty page may report a new lifetime.
+                throttle.link.send(encode(FollowPage(request.id, replace(page, encoded={}))), request.id)
                 if page.closed:
                     return None
                 del page  # An idle read must not hold its last page.

@@ -47,7 +47,12 @@ class TailCache:
         """Add the next page from upstream, and return whether readers should be notified."""
         self.observe(page)
         previous = self._end_page
-        if previous is not None and (page.stream_id != previous.stream_id or page.start != previous.next):
+        if previous is not None and (
+            page.stream_id != previous.stream_id
+            or page.start != previous.next
+            or page.ttl_s != previous.ttl_s
+            or page.expires_at_ms != previous.expires_at_ms
+        ):
             self.clear()
             previous = None
         self._end_page = replace(page, start=page.next, records=[], encoded={}, after_cr=False)

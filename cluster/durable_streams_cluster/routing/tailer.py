@@ -199,6 +199,9 @@ class Tailer:
                 cache.trim(MAX_CACHE_BYTES)
             self._pool.on_cache_resized(self, cache.memory_bytes - old_size)
             self._notify_readers(page if page.records and page.up_to_date and page.is_contiguous else None)
+            if self._linger_timer is not None and page.ttl_s is not None:  # The stream has just been given a TTL.
+                self._linger_timer.cancel()
+                self._linger_timer = asyncio.get_running_loop().call_later(0, self.stop)
 
     def _on_end(self, reason: Exception | ReadRejected | None) -> None:
         self._cancel_follow = None

@@ -34,12 +34,6 @@ log = logging.getLogger(__name__)
 
 LookupResult = tuple[StreamRef, StreamMeta] | NotFound | SoftDeleted
 
-NEVER_TOUCHED = -1
-"""A ``touched_at`` value that no stream has.
-
-``Expire`` deletes a stream with a TTL only if the command's ``touched_at`` equals the stream's. The leader sets this
-value to cancel an ``Expire`` for a stream that is no longer due.
-"""
 REMOTE_BATCH_SIZE = 100
 """Number of streams that the leader expires or renews concurrently for a follower's read."""
 MAX_ATTEMPTS = 50
@@ -71,7 +65,7 @@ class ExpiryManager:
 
         The command may come from a former leader that did not know of later reads.
         """
-        return self.list_due(command.path, cluster_ms) or (replace(command, touched_at=NEVER_TOUCHED),)
+        return self.list_due(command.path, cluster_ms) or (replace(command, touched_at=expiry.NEVER_TOUCHED),)
 
     def list_due(self, path: str, cluster_ms: int) -> tuple[Command, ...]:
         """Return one ``Expire`` if the stream at ``path`` is due, otherwise an empty tuple."""
@@ -81,11 +75,11 @@ class ExpiryManager:
             return ()
         if meta.ttl_s is None and meta.expires_at_ms is None:  # Most streams never expire, so save the call.
             return ()
-        return (self._build_expire(path, ref, meta),) if self.is_due(ref, meta, cluster_ms) else ()
+        return (self._build_expire(ref, meta),) if self.is_due(ref, meta, cluster_ms) else ()
 
-    def _build_expire(self, path: str, ref: StreamRef, meta: StreamMeta) -> Expire:
+    def _build_expire(self, ref: StreamRef, meta: StreamMeta) -> Expire:
         self._renewed.pop(ref, None)
-        return Expire(path, ref.id, meta.touched_at)
+        return expiry.build_expire(ref, meta)
 
     def forget(self, ref: StreamRef) -> None:
         """Discard the in-memory renewal of a deleted stream."""

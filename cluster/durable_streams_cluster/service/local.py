@@ -643,7 +643,7 @@ def _may_follow_inherited_cr(meta: StreamMeta, position: int, first: Record) -> 
 
 
 def _page_key(ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds) -> PageKey:
-    return ref, meta.compacted_prefix_id, start.position, meta.tail, meta.closed, bounds
+    return ref, meta.compacted_prefix_id, start.position, meta.tail, meta.closed, meta.ttl_s, meta.expires_at_ms, bounds
 
 
 def _plan_search(view: StreamReader, path: str, at: ReadStart, bounds: PageBounds) -> Plan:

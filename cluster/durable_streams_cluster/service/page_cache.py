@@ -22,11 +22,11 @@ class PageBounds(msgspec.Struct, frozen=True, gc=False):
     """The value of ``Page.at_start``."""
 
 
-PageKey = tuple[StreamRef, int, int, int, bool, PageBounds]
+PageKey = tuple[StreamRef, int, int, int, bool, int | None, int | None, PageBounds]
 """The values that determine a page's content.
 
 In order: the stream, the ID of its compacted prefix (the oldest records, as rewritten by compaction), the page's start
-position, the stream's tail position, whether the stream is closed, and the page's bounds.
+position, the stream's tail position, whether the stream is closed, its TTL and expiry time, and the page's bounds.
 """
 
 

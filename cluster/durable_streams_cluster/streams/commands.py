@@ -235,6 +235,26 @@ class ReplaceMetadata(EncodedStruct, frozen=True, array_like=True, tag=26):
     """Same meaning as ``Append.session``."""
 
 
+class SetLifetime(EncodedStruct, frozen=True, array_like=True, tag=30):
+    """Replace a stream's TTL or expiry time, even if the stream is closed. If both are None, it never expires."""
+
+    path: str
+    ttl_s: int | None
+    expires_at_ms: int | None
+    user_metadata: str | None = None
+    """If set, the same as ``ReplaceMetadata.user_metadata``. Either both changes are stored or neither is."""
+    if_match: str | None = None
+    """Change the stream only if this is the current ``UserMetadata.version``."""
+    quota: AppendQuota | None = None
+    """Same meaning as ``Append.quota``."""
+    max_stream_id: int | None = None
+    """Same meaning as ``Append.max_stream_id``."""
+    session: SessionTag | None = None
+    """Same meaning as ``Append.session``."""
+    expected_stream_id: str | None = None
+    """Same meaning as ``Append.expected_stream_id``."""
+
+
 class Touch(EncodedStruct, frozen=True, array_like=True, tag=4):
     """Record that a read renewed the stream's TTL."""
 
@@ -243,11 +263,12 @@ class Touch(EncodedStruct, frozen=True, array_like=True, tag=4):
 
 
 class Expire(EncodedStruct, frozen=True, array_like=True, tag=5):
-    """Delete an expired stream, unless its TTL was renewed after the leader observed ``touched_at``."""
+    """Delete an expired stream, unless its TTL was renewed or its lifetime was changed after the leader's check."""
 
     path: str
     stream_id: int
     touched_at: int
+    """The value that the leader observed in a stream with a TTL, or one of the constants in ``expiry``."""
 
 
 class RescheduleExpiry(EncodedStruct, frozen=True, array_like=True, tag=6):
@@ -523,7 +544,7 @@ class CloseSession(EncodedStruct, frozen=True, array_like=True, tag=72):
     path: ClassVar[str] = ""
 
 
-WriteCommand = Create | Append | RenewLease | Delete | ReplaceMetadata | Trim
+WriteCommand = Create | Append | RenewLease | Delete | ReplaceMetadata | SetLifetime | Trim
 """The commands that ``StreamService.submit`` and links accept.
 
 Each addresses the stream at its ``path``. The leader first expires that stream if it is due, and the state machine
@@ -658,6 +679,13 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
     ReplaceMetadata: CommandProperties[ReplaceMetadata](
         payload_bytes=lambda c: len(c.user_metadata),
         consumes_disk_space=_always,
+        is_destructive=_always,
+        needs_quota=True,
+        node_only_fields=("quota",),
+    ),
+    SetLifetime: CommandProperties[SetLifetime](
+        payload_bytes=lambda c: len(c.user_metadata or ""),
+        consumes_disk_space=lambda c: c.user_metadata is not None,
         is_destructive=_always,
         needs_quota=True,
         node_only_fields=("quota",),

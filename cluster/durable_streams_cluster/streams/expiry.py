@@ -1,7 +1,16 @@
 """Expiry rules: a sliding TTL in cluster time, or a fixed expiry time in wall time (PROTOCOL 5.1, 4.2)."""
 
-from durable_streams_cluster.streams.commands import Create
-from durable_streams_cluster.streams.metadata import ForkOrigin, StreamMeta
+from msgspec.structs import replace
+
+from durable_streams_cluster.common.formats import ADDED_AT_LEVEL
+from durable_streams_cluster.streams.commands import Create, Expire, SetLifetime, Stamp
+from durable_streams_cluster.streams.metadata import ForkOrigin, StreamMeta, StreamRef
+from durable_streams_cluster.streams.writes import MoveExpiry, PutMeta, Write
+
+NEVER_TOUCHED = -1
+"""The ``Expire.touched_at`` with which the leader cancels the command, because the stream is no longer due."""
+PAST_EXPIRY_TIME = -2
+"""The ``Expire.touched_at`` of a stream whose fixed expiry time has passed. Appends do not cancel that command."""
 
 
 def resolve_expiry(command: Create, source: ForkOrigin | None) -> tuple[int | None, int | None]:
@@ -22,6 +31,35 @@ def deadline(meta: StreamMeta) -> int | None:
     if meta.ttl_s is not None:
         return meta.touched_at + meta.ttl_s * 1000
     return meta.expires_at_ms
+
+
+def set_lifetime(ref: StreamRef, meta: StreamMeta, command: SetLifetime, stamp: Stamp) -> list[Write]:
+    """Return the writes that replace a stream's lifetime. ``meta.requested`` stays, so a repeated PUT still matches."""
+    changed = replace(meta, ttl_s=command.ttl_s, expires_at_ms=command.expires_at_ms, touched_at=stamp.cluster_ms)
+    due = deadline(changed)
+    return [
+        MoveExpiry(ref, meta.path, wall=meta.ttl_s is None, old_due=meta.expiry_due, new_due=None),
+        MoveExpiry(ref, meta.path, wall=changed.ttl_s is None, old_due=None, new_due=due),
+        PutMeta(ref, replace(changed, expiry_due=due)),
+    ]
+
+
+def build_expire(ref: StreamRef, meta: StreamMeta) -> Expire:
+    """Return the command that deletes a stream that the leader has found to be due."""
+    return Expire(meta.path, ref.id, PAST_EXPIRY_TIME if meta.ttl_s is None else meta.touched_at)
+
+
+def is_still_due(meta: StreamMeta, command: Expire, stamp: Stamp) -> bool:
+    """Return whether an ``Expire`` deletes its stream. The leader has decided without the commands in flight.
+
+    One of them may have changed the lifetime. The current lifetime must therefore be of the kind that the leader has
+    checked, and must have ended at the time of the log entry.
+    """
+    if stamp.feature_level < ADDED_AT_LEVEL[SetLifetime.__name__]:
+        return meta.ttl_s is None or meta.touched_at == command.touched_at
+    if command.touched_at != (PAST_EXPIRY_TIME if meta.ttl_s is None else meta.touched_at):
+        return False
+    return is_expired(meta, meta.touched_at, stamp.cluster_ms, stamp.wall_ms, may_have_lost_renewals=False)
 
 
 def touch_interval_ms(meta: StreamMeta) -> int:

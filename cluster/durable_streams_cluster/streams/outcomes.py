@@ -56,6 +56,12 @@ class MetadataReplaced(EncodedStruct, frozen=True):
     version: str
 
 
+class LifetimeSet(EncodedStruct, frozen=True):
+    """The lifetime was replaced, and the user metadata now has this version."""
+
+    metadata_version: str
+
+
 class LeaseRenewed(EncodedStruct, frozen=True):
     """The writer lease was acquired or renewed, and lasts for at least ``duration_ms`` from now."""
 
@@ -304,6 +310,7 @@ Outcome = (
     | Deleted
     | Trimmed
     | MetadataReplaced
+    | LifetimeSet
     | LeaseRenewed
     | Updated
     | SlotsAssigned

@@ -58,6 +58,7 @@ from durable_streams_cluster.streams.commands import (
     ReplaceMetadata,
     RescheduleExpiry,
     RestorePin,
+    SetLifetime,
     SetWriteMode,
     Stamp,
     Touch,
@@ -79,6 +80,7 @@ from durable_streams_cluster.streams.outcomes import (
     Created,
     ForkAborted,
     LeaseExpired,
+    LifetimeSet,
     MetadataReplaced,
     MetadataVersionMismatch,
     NotFound,
@@ -136,6 +138,8 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return _trim(view, command)
         case ReplaceMetadata():
             return _replace_metadata(view, command, stamp)
+        case SetLifetime():
+            return _set_lifetime(view, command, stamp)
         case Touch() | Expire() | ExpireLease() | RescheduleExpiry() | Compact() | Pack():
             return _apply_maintenance(view, command, stamp)
         case AssignSlots():
@@ -314,7 +318,7 @@ def _created(meta: StreamMeta, *, existed: bool) -> Created:
     )
 
 
-# ---------------------------------------------------------------------------------------------------- user metadata
+# ------------------------------------------------------------------------------------------ user metadata, lifetime
 
 
 def _replace_metadata(view: StreamView, command: ReplaceMetadata, stamp: Stamp) -> Applied:
@@ -325,15 +329,42 @@ def _replace_metadata(view: StreamView, command: ReplaceMetadata, stamp: Stamp) 
     if meta.deleted:
         return Applied(SoftDeleted())
     current = current_user_metadata(view, ref, meta)
-    if command.if_match is not None and command.if_match != current.version(ref):
-        return Applied(MetadataVersionMismatch())
-    size = len(command.user_metadata)
-    added_bytes = size - meta.user_metadata_bytes
-    if (violation := usage.check_growth(command.quota, ref, meta, added_bytes, view.usage)) is not None:
-        return Applied(violation)
+    if (rejection := _check_metadata_change(view, ref, meta, current, command)) is not None:
+        return Applied(rejection)
     value = current.replaced_by(command.user_metadata, stamp.wall_ms)
-    writes = PutUserMetadata(ref, value), PutMeta(ref, replace(meta, user_metadata_bytes=size))
-    return Applied(MetadataReplaced(value.version(ref)), writes)
+    meta = replace(meta, user_metadata_bytes=len(command.user_metadata))
+    return Applied(MetadataReplaced(value.version(ref)), (PutUserMetadata(ref, value), PutMeta(ref, meta)))
+
+
+def _set_lifetime(view: StreamView, command: SetLifetime, stamp: Stamp) -> Applied:
+    """Replace the lifetime, and wake the readers, which may have to renew the TTL sooner."""
+    ref, meta = _find_incarnation(view, command)
+    if ref is None or meta is None:
+        return Applied(NotFound())
+    if meta.deleted:
+        return Applied(SoftDeleted())
+    if command.expected_stream_id is not None and command.expected_stream_id != format_stream_id(ref, meta):
+        return Applied(NotFound())
+    value = current_user_metadata(view, ref, meta)
+    if (rejection := _check_metadata_change(view, ref, meta, value, command)) is not None:
+        return Applied(rejection)
+    writes: list[Write] = []
+    if command.user_metadata is not None:
+        value = value.replaced_by(command.user_metadata, stamp.wall_ms)
+        meta = replace(meta, user_metadata_bytes=len(command.user_metadata))
+        writes.append(PutUserMetadata(ref, value))
+    writes += expiry.set_lifetime(ref, meta, command, stamp)
+    return Applied(LifetimeSet(value.version(ref)), writes, (meta.path,))
+
+
+def _check_metadata_change(
+    view: StreamView, ref: StreamRef, meta: StreamMeta, current: UserMetadata, command: ReplaceMetadata | SetLifetime
+) -> Outcome | RetryableRejection | None:
+    """Check the expected version of the user metadata, and the size of a new value against the owner's quota."""
+    if command.if_match is not None and command.if_match != current.version(ref):
+        return MetadataVersionMismatch()
+    added_bytes = len(command.user_metadata or "") - meta.user_metadata_bytes
+    return usage.check_growth(command.quota, ref, meta, added_bytes, view.usage)
 
 
 # ---------------------------------------------------------------------------------------------------- writer leases
@@ -392,7 +423,7 @@ def _apply_maintenance(
         case Touch():
             return Applied(Updated(), (PutMeta(ref, replace(meta, touched_at=stamp.cluster_ms)),))
         case Expire():
-            return _expire(view, ref, meta, command)
+            return _expire(view, ref, meta, command, stamp)
         case ExpireLease():
             return _expire_lease(view, ref, meta, command, stamp)
         case RescheduleExpiry():
@@ -403,9 +434,8 @@ def _apply_maintenance(
             return Applied(Updated(), compaction.apply_part(view, ref, meta, command, stamp))
 
 
-def _expire(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Expire) -> Applied:
-    """Delete the stream, unless it has a TTL that an append or touch renewed after the leader's check."""
-    if meta.ttl_s is not None and meta.touched_at != command.touched_at:
+def _expire(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Expire, stamp: Stamp) -> Applied:
+    if not expiry.is_still_due(meta, command, stamp):
         return Applied(Updated())
     return Applied(*forks.delete_stream(view, ref, meta), (meta.path,))
 
@@ -417,7 +447,7 @@ def _reschedule_expiry(ref: StreamRef, meta: StreamMeta) -> Applied:
 
 
 def _find_incarnation(
-    view: StreamView, command: Delete | RenewLease | ReplaceMetadata | Trim
+    view: StreamView, command: Delete | RenewLease | ReplaceMetadata | SetLifetime | Trim
 ) -> tuple[StreamRef | None, StreamMeta | None]:
     """Return the stream at a write's path, or Nones if there is none or it is newer than the write allows."""
     ref = view.find(command.path)

@@ -653,6 +653,84 @@ class ReplaceMetadataResponse(_message.Message):
 Global___ReplaceMetadataResponse: _TypeAlias = ReplaceMetadataResponse  # noqa: Y015
 
 @_typing.final
+class SetLifetimeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    TTL_S_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_MS_FIELD_NUMBER: _builtins.int
+    NEVER_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IF_MATCH_FIELD_NUMBER: _builtins.int
+    EXPECTED_STREAM_ID_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    ttl_s: _builtins.int
+    """A sliding TTL, which counts from this change."""
+    expires_at_ms: _builtins.int
+    """A fixed expiry time, in Unix milliseconds."""
+    never: _builtins.bool
+    """True removes the lifetime."""
+    metadata: _builtins.str
+    """Replaces the metadata in the same atomic change. As in ReplaceMetadataRequest."""
+    if_match: _builtins.str
+    """Changes the stream only if this is the current `metadata_version`."""
+    expected_stream_id: _builtins.str
+    """As in AppendRequest."""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        ttl_s: _builtins.int = ...,
+        expires_at_ms: _builtins.int = ...,
+        never: _builtins.bool = ...,
+        metadata: _builtins.str | None = ...,
+        if_match: _builtins.str | None = ...,
+        expected_stream_id: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_stream_id", b"_expected_stream_id", "_if_match", b"_if_match", "_metadata", b"_metadata", "expected_stream_id", b"expected_stream_id", "expires_at_ms", b"expires_at_ms", "if_match", b"if_match", "lifetime", b"lifetime", "metadata", b"metadata", "never", b"never", "ttl_s", b"ttl_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_stream_id", b"_expected_stream_id", "_if_match", b"_if_match", "_metadata", b"_metadata", "expected_stream_id", b"expected_stream_id", "expires_at_ms", b"expires_at_ms", "if_match", b"if_match", "lifetime", b"lifetime", "metadata", b"metadata", "never", b"never", "path", b"path", "ttl_s", b"ttl_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expected_stream_id: _TypeAlias = _typing.Literal["expected_stream_id"]  # noqa: Y015
+    _WhichOneofArgType__expected_stream_id: _TypeAlias = _typing.Literal["_expected_stream_id", b"_expected_stream_id"]  # noqa: Y015
+    _WhichOneofReturnType__if_match: _TypeAlias = _typing.Literal["if_match"]  # noqa: Y015
+    _WhichOneofArgType__if_match: _TypeAlias = _typing.Literal["_if_match", b"_if_match"]  # noqa: Y015
+    _WhichOneofReturnType__metadata: _TypeAlias = _typing.Literal["metadata"]  # noqa: Y015
+    _WhichOneofArgType__metadata: _TypeAlias = _typing.Literal["_metadata", b"_metadata"]  # noqa: Y015
+    _WhichOneofReturnType_lifetime: _TypeAlias = _typing.Literal["ttl_s", "expires_at_ms", "never"]  # noqa: Y015
+    _WhichOneofArgType_lifetime: _TypeAlias = _typing.Literal["lifetime", b"lifetime"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_stream_id) -> _WhichOneofReturnType__expected_stream_id | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__if_match) -> _WhichOneofReturnType__if_match | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__metadata) -> _WhichOneofReturnType__metadata | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_lifetime) -> _WhichOneofReturnType_lifetime | None: ...
+
+Global___SetLifetimeRequest: _TypeAlias = SetLifetimeRequest  # noqa: Y015
+
+@_typing.final
+class SetLifetimeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METADATA_VERSION_FIELD_NUMBER: _builtins.int
+    metadata_version: _builtins.str
+    """The version after the change."""
+    def __init__(
+        self,
+        *,
+        metadata_version: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata_version", b"metadata_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetLifetimeResponse: _TypeAlias = SetLifetimeResponse  # noqa: Y015
+
+@_typing.final
 class TrimRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1652,6 +1730,7 @@ class WriteRequest(_message.Message):
     REPLACE_METADATA_FIELD_NUMBER: _builtins.int
     RENEW_LEASE_FIELD_NUMBER: _builtins.int
     TRIM_FIELD_NUMBER: _builtins.int
+    SET_LIFETIME_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """Identifies the request within this call. Chosen by the client."""
@@ -1669,6 +1748,8 @@ class WriteRequest(_message.Message):
     def renew_lease(self) -> Global___RenewLeaseRequest: ...
     @_builtins.property
     def trim(self) -> Global___TrimRequest: ...
+    @_builtins.property
+    def set_lifetime(self) -> Global___SetLifetimeRequest: ...
     def __init__(
         self,
         *,
@@ -1679,13 +1760,14 @@ class WriteRequest(_message.Message):
         replace_metadata: Global___ReplaceMetadataRequest | None = ...,
         renew_lease: Global___RenewLeaseRequest | None = ...,
         trim: Global___TrimRequest | None = ...,
+        set_lifetime: Global___SetLifetimeRequest | None = ...,
         traceparent: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "trim", b"trim"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "set_lifetime", b"set_lifetime", "trim", b"trim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "traceparent", b"traceparent", "trim", b"trim"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "set_lifetime", b"set_lifetime", "traceparent", b"traceparent", "trim", b"trim"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["append", "create", "delete", "replace_metadata", "renew_lease", "trim"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["append", "create", "delete", "replace_metadata", "renew_lease", "trim", "set_lifetime"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -1741,6 +1823,7 @@ class WriteResponse(_message.Message):
     REPLACE_METADATA_FIELD_NUMBER: _builtins.int
     RENEW_LEASE_FIELD_NUMBER: _builtins.int
     TRIM_FIELD_NUMBER: _builtins.int
+    SET_LIFETIME_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     @_builtins.property
     def append(self) -> Global___AppendResponse: ...
@@ -1756,6 +1839,8 @@ class WriteResponse(_message.Message):
     def renew_lease(self) -> Global___RenewLeaseResponse: ...
     @_builtins.property
     def trim(self) -> Global___TrimResponse: ...
+    @_builtins.property
+    def set_lifetime(self) -> Global___SetLifetimeResponse: ...
     def __init__(
         self,
         *,
@@ -1767,12 +1852,13 @@ class WriteResponse(_message.Message):
         replace_metadata: Global___ReplaceMetadataResponse | None = ...,
         renew_lease: Global___RenewLeaseResponse | None = ...,
         trim: Global___TrimResponse | None = ...,
+        set_lifetime: Global___SetLifetimeResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "result", b"result", "trim", b"trim"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "result", b"result", "set_lifetime", b"set_lifetime", "trim", b"trim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "result", b"result", "trim", b"trim"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "result", b"result", "set_lifetime", b"set_lifetime", "trim", b"trim"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["append", "create", "delete", "error", "replace_metadata", "renew_lease", "trim"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["append", "create", "delete", "error", "replace_metadata", "renew_lease", "trim", "set_lifetime"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

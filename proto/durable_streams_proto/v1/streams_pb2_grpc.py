@@ -54,6 +54,11 @@ class StreamsStub:
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.FromString,
                 _registered_method=True)
+        self.SetLifetime = channel.unary_unary(
+                '/durable_streams.v1.Streams/SetLifetime',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.SetLifetimeRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.SetLifetimeResponse.FromString,
+                _registered_method=True)
         self.Trim = channel.unary_unary(
                 '/durable_streams.v1.Streams/Trim',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.TrimRequest.SerializeToString,
@@ -143,6 +148,14 @@ class StreamsServicer:
 
     def ReplaceMetadata(self, request, context):
         """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetLifetime(self, request, context):
+        """Replaces a stream's TTL or expiry time, even if the stream is closed. Needs the `delete` scope, and `append` too if
+        it carries metadata. Do not resend it after an unknown outcome, because it could undo a later change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -290,6 +303,11 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.ReplaceMetadata,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.SerializeToString,
+            ),
+            'SetLifetime': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetLifetime,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.SetLifetimeRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.SetLifetimeResponse.SerializeToString,
             ),
             'Trim': grpc.unary_unary_rpc_method_handler(
                     servicer.Trim,
@@ -460,6 +478,33 @@ class Streams:
             '/durable_streams.v1.Streams/ReplaceMetadata',
             durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetLifetime(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Streams/SetLifetime',
+            durable__streams__proto_dot_v1_dot_streams__pb2.SetLifetimeRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.SetLifetimeResponse.FromString,
             options,
             channel_credentials,
             insecure,

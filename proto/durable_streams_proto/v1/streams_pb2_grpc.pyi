@@ -65,6 +65,10 @@ class StreamsStub:
     """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it."""
     ReplaceMetadata: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ReplaceMetadataRequest, _streams_pb2.ReplaceMetadataResponse]
     """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
+    SetLifetime: _grpc.UnaryUnaryMultiCallable[_streams_pb2.SetLifetimeRequest, _streams_pb2.SetLifetimeResponse]
+    """Replaces a stream's TTL or expiry time, even if the stream is closed. Needs the `delete` scope, and `append` too if
+    it carries metadata. Do not resend it after an unknown outcome, because it could undo a later change.
+    """
     Trim: _grpc.UnaryUnaryMultiCallable[_streams_pb2.TrimRequest, _streams_pb2.TrimResponse]
     """Discards a stream's data before an offset, even if the stream is closed. Forks keep what they inherit. The request
     is idempotent, and needs the `delete` scope.
@@ -148,6 +152,10 @@ class StreamsAsyncStub(StreamsStub):
     """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it."""
     ReplaceMetadata: _aio.UnaryUnaryMultiCallable[_streams_pb2.ReplaceMetadataRequest, _streams_pb2.ReplaceMetadataResponse]  # type: ignore[assignment]
     """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
+    SetLifetime: _aio.UnaryUnaryMultiCallable[_streams_pb2.SetLifetimeRequest, _streams_pb2.SetLifetimeResponse]  # type: ignore[assignment]
+    """Replaces a stream's TTL or expiry time, even if the stream is closed. Needs the `delete` scope, and `append` too if
+    it carries metadata. Do not resend it after an unknown outcome, because it could undo a later change.
+    """
     Trim: _aio.UnaryUnaryMultiCallable[_streams_pb2.TrimRequest, _streams_pb2.TrimResponse]  # type: ignore[assignment]
     """Discards a stream's data before an offset, even if the stream is closed. Forks keep what they inherit. The request
     is idempotent, and needs the `delete` scope.
@@ -252,6 +260,16 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_streams_pb2.ReplaceMetadataResponse, _abc.Awaitable[_streams_pb2.ReplaceMetadataResponse]]:
         """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
+
+    @_abc_1.abstractmethod
+    def SetLifetime(
+        self,
+        request: _streams_pb2.SetLifetimeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.SetLifetimeResponse, _abc.Awaitable[_streams_pb2.SetLifetimeResponse]]:
+        """Replaces a stream's TTL or expiry time, even if the stream is closed. Needs the `delete` scope, and `append` too if
+        it carries metadata. Do not resend it after an unknown outcome, because it could undo a later change.
+        """
 
     @_abc_1.abstractmethod
     def Trim(

@@ -367,24 +367,27 @@ _HEAD = Operation(
     },
     errors=LOOKUP_ERRORS,
 )
+_NEW_TTL = {**STRING, "pattern": "^(0|[1-9][0-9]*|none)$", "examples": ["3600", "none"]}
 _UPDATE = Operation(
     name="updateStream",
     request="PATCH /v1/stream/{path}",
-    routes=["stream.replace_metadata", "stream.renew_lease", "stream.trim"],
-    summary="Replace the user metadata, renew a writer lease, or trim the stream",
-    description="Send one of `Stream-Metadata`, `Stream-Lease` and `Stream-Trim-Before`. "
+    routes=["stream.replace_metadata", "stream.set_lifetime", "stream.renew_lease", "stream.trim"],
+    summary="Replace the user metadata or the lifetime, renew a writer lease, or trim the stream",
+    description="Send `Stream-Metadata`, a lifetime or both, or else one of `Stream-Lease` and `Stream-Trim-Before`. "
     "With `Stream-Lease`, a body of up to "
     f"{MAX_FINAL_MESSAGE_BYTES:,} bytes in the stream's content type replaces the lease's final message.",
-    scopes="`append`, or `delete` for a trim",
+    scopes="`delete` for a lifetime or a trim, and `append` for the rest",
     parameters=[
         _PATH,
         Header("Stream-Metadata", f"The new metadata: {_METADATA_RULE}", {**STRING, "examples": ["{}"]}),
-        Header("If-Match", "Replace the metadata only if this is the current `Stream-Metadata-Version`."),
+        Header("Stream-TTL", "The new TTL in seconds, or `none` to remove the lifetime.", _NEW_TTL),
+        Header("Stream-Expires-At", "The new expiry time.", TIME),
+        Header("If-Match", "Change the stream only if this is the current `Stream-Metadata-Version`."),
         Header("Stream-Trim-Before", "Discard the data before this offset.", OFFSET),
         Header("Stream-Lease", "Acquire a producer lease, or renew a lease.", one_of("acquire", "renew")),
         Header("Producer-Id", "The holder of a producer lease. Omit it for the stream lease.", _NOT_EMPTY),
         Header("Producer-Epoch", "The holder's epoch.", COUNTER),
-        Header("Stream-Expected-Id", "With `Stream-Lease`, respond with 404 if the `Stream-Id` differs.", STREAM_ID),
+        Header("Stream-Expected-Id", "With a lease or a lifetime, respond with 404 unless this is the ID.", STREAM_ID),
         Header("Stream-Lease-Duration", f"With `acquire`, the duration {_LEASE_RULE}", _SECONDS),
         _FINAL_MESSAGE,
         BODY_CODING,
