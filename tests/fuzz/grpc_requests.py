@@ -53,6 +53,10 @@ def _check_request(request: pb.WriteRequest) -> None:
             command = wire.decode_small_write(request.replace_metadata, LIMITS)
             assert isinstance(command, ReplaceMetadata)
             check_user_metadata(command.user_metadata, request.replace_metadata.metadata.encode())
+        case "set_lifetime":
+            command = wire.decode_small_write(request.set_lifetime, LIMITS)
+            assert command.ttl_s is None or command.expires_at_ms is None
+            check_user_metadata(command.user_metadata, request.set_lifetime.metadata.encode())
         case "trim":
             command = wire.decode_small_write(request.trim, LIMITS)
         case "renew_lease":

@@ -16,6 +16,7 @@ from durable_streams_cluster.streams.commands import (
     Producer,
     RenewLease,
     ReplaceMetadata,
+    SetLifetime,
     Trim,
     WriteCommand,
 )
@@ -31,6 +32,7 @@ DESTRUCTIVE = {
     "close": CLOSE,
     "trim": Trim("s", None, 0),
     "metadata": ReplaceMetadata("s", '{"late":true}'),
+    "lifetime": SetLifetime("s", 0, None),
     "lease": RenewLease("s", LeaseHolder("p", 0), 1_000),
     "release": Append("s", "text/plain", b"x", False, None, Producer("p", 0, 0), release_lease=True),
 }

@@ -72,6 +72,7 @@ SUCCESSES: Mapping[type, st.SearchStrategy[Any]] = {
     o.Created: st.builds(o.Created, st.booleans(), TYPES, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES),
     o.Appended: st.builds(o.Appended, OFFSETS, st.booleans(), st.none() | NUMBERS, st.none() | NUMBERS, st.booleans()),
     o.Trimmed: st.builds(o.Trimmed, OFFSETS),
+    o.LifetimeSet: st.builds(o.LifetimeSet, TEXTS),
     o.MetadataReplaced: st.builds(o.MetadataReplaced, TEXTS),
     o.LeaseRenewed: st.builds(o.LeaseRenewed, NUMBERS),
     o.Deleted: st.builds(o.Deleted, st.booleans()),

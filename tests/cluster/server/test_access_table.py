@@ -209,6 +209,12 @@ HTTP: Mapping[str, Row] = {
     "stream.replace_metadata": Row(
         lambda t: t.http(f"PATCH {STREAM}", METADATA_HEADER), "append", [BYTE_RATE, BYTE_QUOTA]
     ),
+    "stream.set_lifetime": Row(lambda t: t.http(f"PATCH {STREAM}", {"stream-ttl": "3600"}), "delete"),
+    "stream.set_lifetime metadata": Row(
+        lambda t: t.http(f"PATCH {STREAM}", {"stream-ttl": "none", **METADATA_HEADER}),
+        "delete append",
+        [BYTE_RATE, BYTE_QUOTA],
+    ),
     "stream.renew_lease acquire": Row(leased, "append", [BYTE_RATE, BYTE_QUOTA]),
     "stream.renew_lease heartbeat": Row(
         lambda t: t.http(f"PATCH {STREAM}", {"stream-lease": "renew", **HOLDER_HEADERS}), "append", setup=leased
@@ -352,6 +358,13 @@ RPCS: Mapping[str, Row] = {
     "Streams.Trim": Row(lambda t: t.rpc("Streams.Trim", path=t.stream, offset=str(START)), "delete"),
     "Streams.ReplaceMetadata": Row(
         lambda t: t.rpc("Streams.ReplaceMetadata", **metadata_fields(t)), "append", [BYTE_RATE, BYTE_QUOTA]
+    ),
+    "Streams.Write set_lifetime": Row(write("set_lifetime", lambda t: {"path": t.stream, "ttl_s": 3600}), "delete"),
+    "Streams.SetLifetime": Row(lambda t: t.rpc("Streams.SetLifetime", path=t.stream, ttl_s=3600), "delete"),
+    "Streams.SetLifetime metadata": Row(
+        lambda t: t.rpc("Streams.SetLifetime", never=True, **metadata_fields(t)),
+        "delete append",
+        [BYTE_RATE, BYTE_QUOTA],
     ),
     "Streams.Write renew_lease": Row(write("renew_lease", acquire_fields), "append", [BYTE_RATE, BYTE_QUOTA]),
     "Streams.Write heartbeat": Row(write("renew_lease", heartbeat_fields), "append", setup=leased),

@@ -138,6 +138,7 @@ COMMANDS = [
     c.SetWriteMode(c.WriteMode.SEALED),
     c.CloseSession(2**63 - 1, 7),
     c.Delete("a/b", session=c.SessionTag(8, 7, 6, c.SessionTag(3, 2, 1), 5, (4,))),
+    c.SetLifetime("a/b", 60, None, "{}", "9-0-5", c.AppendQuota(9, 10), 9, None, "1-9-5"),
 ]
 
 
@@ -290,6 +291,7 @@ GOLDEN = {
     "session": "019507059104820195920205c2c0c0c202c41092a744656c6574656481a4736f6674c3c3",
     "command 36 CloseSession": "0191929202039348cf7fffffffffffffff07",
     "command 37 Delete": "0191929202039403a3612f62c09608070696030201c00090059104",
+    "command 38 SetLifetime": "0191929202039a1ea3612f623cc0a27b7da5392d302d3593090a0009c0a5312d392d35",
 }
 
 
