@@ -612,6 +612,54 @@ class Stream(_blocking.Stream):
         """
         return self.loop.run(self.inner.replace_metadata(metadata, if_match=if_match, timeout_s=timeout_s))
 
+    def set_lifetime(
+        self,
+        *,
+        ttl_s: int | None = None,
+        expires_at_ms: int | None = None,
+        never: bool = False,
+        metadata: Metadata | None = None,
+        if_match: str | None = None,
+        expected_stream_id: str | None = None,
+        timeout_s: float | None = None,
+    ) -> str:
+        """Replace the stream's TTL or expiry time, even if the stream is closed. Existing forks keep their own.
+
+        Pass exactly one of ``ttl_s``, ``expires_at_ms`` and ``never``. The call needs the ``delete`` scope. The request
+        is never resent after an ambiguous failure, so it cannot undo a later change.
+
+        Args:
+            ttl_s: Expire the stream this many seconds after this change or its last append or read, whichever is later.
+            expires_at_ms: Expire the stream at this Unix time, in milliseconds.
+            never: Remove the lifetime.
+            metadata: Replace the user metadata in the same atomic change. This also needs the ``append`` scope.
+            if_match: Change the stream only if this is the current ``metadata_version``.
+            expected_stream_id: Change the stream only if this is its ``stream_id``, as for ``append``.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The metadata version, which changes only if ``metadata`` is passed.
+
+        Raises:
+            MetadataVersionMismatchError: The metadata has been replaced, or the stream recreated, since ``if_match``.
+            StreamNotFoundError: The stream does not exist, or has already expired.
+            BadRequestError: The lifetime is out of range, or the cluster has not reached feature level 2.
+            TypeError, ValueError: The call does not pass exactly one lifetime, or ``metadata`` is invalid.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect. Call ``head`` to find out.
+        """
+        return self.loop.run(
+            self.inner.set_lifetime(
+                ttl_s=ttl_s,
+                expires_at_ms=expires_at_ms,
+                never=never,
+                metadata=metadata,
+                if_match=if_match,
+                expected_stream_id=expected_stream_id,
+                timeout_s=timeout_s,
+            )
+        )
+
     def renew_lease(self, *, timeout_s: float | None = None) -> float:
         """Send one heartbeat for the stream lease. An append also renews it, and a producer does so in the background.
 

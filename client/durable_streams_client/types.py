@@ -490,6 +490,20 @@ class ReplaceMetadataRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class SetLifetimeRequest:
+    """A request to replace a stream's lifetime. Without a TTL and an expiry time, it removes the lifetime."""
+
+    path: str
+    ttl_s: int | None = None
+    expires_at_ms: int | None = None
+    metadata_json: str | None = None
+    """The new metadata as ASCII JSON text. None keeps the metadata."""
+    if_match: str | None = None
+    expected_stream_id: str | None = None
+    """As in ``AppendRequest``."""
+
+
+@dataclass(frozen=True, slots=True)
 class RenewLeaseRequest:
     """An idempotent request to renew a writer lease, replace its final message, or acquire a producer lease."""
 

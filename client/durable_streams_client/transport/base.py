@@ -24,6 +24,7 @@ from durable_streams_client.types import (
     ReadBounds,
     RenewLeaseRequest,
     ReplaceMetadataRequest,
+    SetLifetimeRequest,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
@@ -145,6 +146,10 @@ class Transport(Protocol):
 
     def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> Awaitable[str]:
         """Replace a stream's user metadata, and return its new version."""
+        ...
+
+    def set_lifetime(self, request: SetLifetimeRequest, timeout_s: float) -> Awaitable[str]:
+        """Replace a stream's lifetime, and return the version of its user metadata."""
         ...
 
     def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[int]:

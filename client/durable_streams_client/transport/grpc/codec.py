@@ -36,7 +36,7 @@ WriteOutcome = types.AppendResult | types.CreateResult | bool | int | str | Dura
 """The outcome of a write.
 
 A delete reports whether the data is retained for forks, a lease renewal the duration in milliseconds, a metadata
-replacement the new version, and a trim the earliest retained offset.
+replacement or a change of lifetime the metadata version, and a trim the earliest retained offset.
 """
 WriteRequest = (
     types.AppendRequest
@@ -44,6 +44,7 @@ WriteRequest = (
     | types.DeleteRequest
     | types.TrimRequest
     | types.ReplaceMetadataRequest
+    | types.SetLifetimeRequest
     | types.RenewLeaseRequest
 )
 
@@ -96,6 +97,20 @@ def encode_renew_lease(request: types.RenewLeaseRequest) -> pb.RenewLeaseRequest
     )
 
 
+def _encode_set_lifetime(request: types.SetLifetimeRequest) -> pb.SetLifetimeRequest:
+    message = pb.SetLifetimeRequest(
+        path=request.path,
+        ttl_s=request.ttl_s,
+        expires_at_ms=request.expires_at_ms,
+        metadata=request.metadata_json,
+        if_match=request.if_match,
+        expected_stream_id=request.expected_stream_id,
+    )
+    if request.ttl_s is None and request.expires_at_ms is None:
+        message.never = True
+    return message
+
+
 def _fill_append(message: pb.AppendRequest, request: types.AppendRequest) -> None:
     """Encode an append in place. Constructors take three times as long, because they copy each nested message."""
     if len(request.path) > MAX_FIELD_LENGTH:  # For the usual fields, a comparison saves the call.
@@ -142,6 +157,8 @@ def encode_write(request_id: int, request: WriteRequest, traceparent: str = "") 
         message.replace_metadata.CopyFrom(
             pb.ReplaceMetadataRequest(path=request.path, metadata=request.metadata_json, if_match=request.if_match)
         )
+    elif isinstance(request, types.SetLifetimeRequest):
+        message.set_lifetime.CopyFrom(_encode_set_lifetime(request))
     elif isinstance(request, types.RenewLeaseRequest):
         message.renew_lease.CopyFrom(encode_renew_lease(request))
     elif isinstance(request, types.TrimRequest):
@@ -172,6 +189,8 @@ def decode_write(response: pb.WriteResponse) -> WriteOutcome:
             return response.trim.first_offset
         case "replace_metadata":
             return response.replace_metadata.metadata_version
+        case "set_lifetime":
+            return response.set_lifetime.metadata_version
         case "renew_lease":
             return response.renew_lease.duration_ms
         case "error":

@@ -58,6 +58,7 @@ from durable_streams_client.types import (
     ReadBounds,
     RenewLeaseRequest,
     ReplaceMetadataRequest,
+    SetLifetimeRequest,
     StreamDeleted,
     Token,
     TrimRequest,
@@ -199,6 +200,10 @@ class GrpcTransport:
 
     def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> asyncio.Future[str]:
         """Queue a metadata replacement on the ``Write`` RPC, in order with the stream's other writes."""
+        return self._writers.writer_for(request.path).send(request, timeout_s)
+
+    def set_lifetime(self, request: SetLifetimeRequest, timeout_s: float) -> asyncio.Future[str]:
+        """Queue a change of lifetime on the ``Write`` RPC, in order with the stream's other writes."""
         return self._writers.writer_for(request.path).send(request, timeout_s)
 
     def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[int]:

@@ -158,10 +158,7 @@ def append_headers(request: types.AppendRequest) -> Headers:
 def create_headers(request: types.CreateRequest, base: str) -> Headers:
     """Return the headers of a create or fork (PROTOCOL 5.1, 4.2). Raise ``BadRequestError`` for invalid values."""
     headers = [_encode_header("content-type", request.content_type)] if request.content_type is not None else []
-    if request.ttl_s is not None:
-        headers.append(_encode_header("stream-ttl", str(request.ttl_s)))
-    if request.expires_at_ms is not None:
-        headers.append(_encode_header("stream-expires-at", _rfc3339(request.expires_at_ms, "expires_at_ms")))
+    headers += _lifetime_headers(request)
     if request.closed:
         headers.append((b"stream-closed", b"true"))
     if request.metadata_json is not None:
@@ -177,6 +174,15 @@ def create_headers(request: types.CreateRequest, base: str) -> Headers:
             headers.append(_encode_header("stream-fork-offset", request.fork.offset))
         if request.fork.sub_offset:
             headers.append(_encode_header("stream-fork-sub-offset", str(request.fork.sub_offset)))
+    return headers
+
+
+def _lifetime_headers(request: types.CreateRequest | types.SetLifetimeRequest) -> Headers:
+    headers = []
+    if request.ttl_s is not None:
+        headers.append(_encode_header("stream-ttl", str(request.ttl_s)))
+    if request.expires_at_ms is not None:
+        headers.append(_encode_header("stream-expires-at", _rfc3339(request.expires_at_ms, "expires_at_ms")))
     return headers
 
 
@@ -199,6 +205,18 @@ def replace_metadata_headers(request: types.ReplaceMetadataRequest) -> Headers:
     headers = [_encode_header("stream-metadata", request.metadata_json)]
     if request.if_match is not None:
         headers.append(_encode_header("if-match", f'"{request.if_match}"'))
+    return headers
+
+
+def set_lifetime_headers(request: types.SetLifetimeRequest) -> Headers:
+    """Return the headers of a change of lifetime. Raise ``BadRequestError`` if a value is invalid."""
+    headers = _lifetime_headers(request) or [(b"stream-ttl", b"none")]
+    if request.metadata_json is not None:
+        headers.append(_encode_header("stream-metadata", request.metadata_json))
+    if request.if_match is not None:
+        headers.append(_encode_header("if-match", f'"{request.if_match}"'))
+    if request.expected_stream_id is not None:
+        headers.append(_encode_header("stream-expected-id", request.expected_stream_id))
     return headers
 
 

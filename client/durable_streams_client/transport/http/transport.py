@@ -51,6 +51,7 @@ from durable_streams_client.types import (
     ReadBounds,
     RenewLeaseRequest,
     ReplaceMetadataRequest,
+    SetLifetimeRequest,
     Token,
     TrimRequest,
 )
@@ -259,6 +260,12 @@ class HttpTransport:
     async def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> str:
         """Send a PATCH."""
         headers = codec.replace_metadata_headers(request)
+        response = await self._request("PATCH", request.path, loop_time() + timeout_s, headers)
+        return response.require_header("stream-metadata-version")
+
+    async def set_lifetime(self, request: SetLifetimeRequest, timeout_s: float) -> str:
+        """Send a PATCH with ``Stream-TTL`` or ``Stream-Expires-At``."""
+        headers = codec.set_lifetime_headers(request)
         response = await self._request("PATCH", request.path, loop_time() + timeout_s, headers)
         return response.require_header("stream-metadata-version")
 
