@@ -12,6 +12,7 @@ from durable_streams_cluster.resources.page_memory import SSE_EXPANSION
 from durable_streams_cluster.routing import tailer
 from durable_streams_cluster.routing.tailer import LINGER_S, MAX_CACHE_BYTES, UNREACHABLE_TIMEOUT_S
 from durable_streams_cluster.routing.write_queue import TIMEOUT_MARGIN_S
+from durable_streams_cluster.streams.commands import SetLifetime
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.streams.outcomes import NotFound
 from tests.cluster.gateway.harness import (
@@ -286,6 +287,30 @@ async def test_does_not_linger_on_stream_with_ttl() -> None:
         assert len(gateway.client.tailers) == 0
         await asyncio.sleep(6)
         assert await gateway.streams.read("t", OffsetSentinel.START) == NotFound()
+
+
+async def test_readers_see_changed_lifetime_and_renew_it() -> None:
+    async with running_gateway() as gateway:
+        await append(gateway, b"x")
+        (reader,) = await start_readers(gateway)
+        offset = reader.pages[-1].next
+        await append(gateway, b"y")
+        for lifetime in [(None, 2**42), (4, None)]:
+            await gateway.streams.submit(SetLifetime("s", *lifetime))
+            await settle()
+            for page in (reader.pages[-1], await gateway.streams.read("s", offset, linearizable=False)):
+                assert (page.ttl_s, page.expires_at_ms) == lifetime
+        await asyncio.sleep(20)
+        assert reader.end_reason is None
+        await stop_readers(reader)
+
+
+async def test_new_ttl_stops_lingering_tailer() -> None:
+    async with running_gateway() as gateway:
+        await stop_readers(*await start_readers(gateway))
+        await gateway.streams.submit(SetLifetime("s", 2, None))
+        await asyncio.sleep(3)
+        assert await gateway.streams.read("s", OffsetSentinel.START) == NotFound()
 
 
 async def test_removing_unknown_reader_has_no_effect() -> None:

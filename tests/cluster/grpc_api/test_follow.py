@@ -14,7 +14,7 @@ from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.grpc_api import follow
-from durable_streams_cluster.streams.commands import Create
+from durable_streams_cluster.streams.commands import Create, SetLifetime
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS, make_stub
 from tests.cluster.grpc_api.harness import start_request
@@ -205,6 +205,16 @@ async def test_blocked_call_sends_nothing_new_after_policy_change() -> None:
         with pytest.raises(ShuttingDown):
             await call.task
         assert call.data(1) == b""
+
+
+async def test_open_read_renews_ttl_that_was_set_later() -> None:
+    async with follow_call() as call:
+        await call.world.streams.submit(create("ttl"))
+        await call.send(start_request(path="ttl"))
+        await call.world.streams.submit(SetLifetime("ttl", 4, None))
+        await asyncio.sleep(20)
+        await call.append("ttl", b"x")
+        assert [list(response.page.bodies) for response in call.responses(1)] == [[], [b"x"]]
 
 
 async def test_open_read_renews_ttl() -> None:

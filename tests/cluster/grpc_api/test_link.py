@@ -36,6 +36,7 @@ from durable_streams_cluster.streams.commands import (
     RenewLease,
     ReplaceMetadata,
     ResolvedFork,
+    SetLifetime,
     Trim,
     WriteCommand,
 )
@@ -222,6 +223,10 @@ INVALID_COMMANDS: list[WriteCommand] = [
     Trim("s", 1, 0),
     Trim("s", None, -1),
     ReplaceMetadata("s", '{"a":\r\n1}'),
+    SetLifetime("s", 1, None, '{"a":\r\n1}'),
+    SetLifetime("s", -1, None),
+    SetLifetime("s", 1, 1),
+    SetLifetime("__ds/yjs/s", 1, None),
 ]
 
 
