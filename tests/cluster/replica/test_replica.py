@@ -4,6 +4,7 @@ import copy
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import NewerBuildRequired
 from durable_streams_cluster.common.ids import NodeId, Term
@@ -15,6 +16,7 @@ from durable_streams_cluster.replica.proposer import MAX_BATCH_DELAY_MS
 from durable_streams_cluster.storage import keys, kv
 from durable_streams_cluster.storage.kv import ColumnFamily, Put, WriteBatch
 from durable_streams_cluster.streams.commands import Command, Delete, Expire
+from durable_streams_cluster.streams.expiry import PAST_EXPIRY_TIME
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted
 from tests.cluster.replica.harness import Node, append, create, step
 from tests.cluster.replica.three_replicas import ReplicaCluster
@@ -400,11 +402,11 @@ def test_limits_deletions_per_entry_and_step(is_expiry: bool) -> None:
     node = Node().boot()
     paths = [f"s{number}" for number in range(200)]
     for path in paths:
-        node.propose(create(path), f"create {path}")
+        node.propose(replace(create(path), expires_at_ms=0), f"create {path}")
     node.settle()
 
     def expire_first(command: Command, _cluster_ms: int) -> tuple[Command, ...]:
-        return Expire(command.path, paths.index(command.path) + 1, 0), command
+        return Expire(command.path, paths.index(command.path) + 1, PAST_EXPIRY_TIME), command
 
     if is_expiry:
         node.policy.prepare = expire_first

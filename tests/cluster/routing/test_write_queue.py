@@ -30,6 +30,7 @@ from durable_streams_cluster.streams.commands import (
     LeaseHolder,
     RenewLease,
     ReplaceMetadata,
+    SetLifetime,
     Trim,
     WriteCommand,
 )
@@ -52,6 +53,7 @@ COMMANDS: list[WriteCommand] = [
     append("missing", b"data"),
     RenewLease("s", LeaseHolder("p", 0), 60_000, max_stream_id=9),
     ReplaceMetadata("s", "{}", max_stream_id=9),
+    SetLifetime("s", 3600, None),
     Trim("s", None, 0, max_stream_id=9),
     Delete("s", max_stream_id=9),
 ]
