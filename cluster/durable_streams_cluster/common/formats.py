@@ -23,7 +23,13 @@ from durable_streams_cluster.common.errors import UnknownFormat
 MIN_FEATURE_LEVEL = 1
 """The level that every build supports."""
 
-ADDED_AT_LEVEL: Final[Mapping[str, int]] = {"SetLifetime": 2, "LifetimeSet": 2}
+ADDED_AT_LEVEL: Final[Mapping[str, int]] = {
+    "SetLifetime": 2,
+    "LifetimeSet": 2,
+    "CompleteJobFork": 2,
+    "MarkerResponse": 2,
+    "forks.read_job_marker": 2,
+}
 """The feature level of each addition, by name: ``Class``, ``Class.field``, ``Enum.MEMBER`` or the name of a call."""
 
 RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.NamedTupleType)

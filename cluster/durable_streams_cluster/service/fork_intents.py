@@ -14,10 +14,20 @@ from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unavailable
 from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.fork_protocol import CALL_TIMEOUT_S, PIN, ForkStep, ForkSteps, PinOutcome, sweep
+from durable_streams_cluster.service.fork_protocol import (
+    CALL_TIMEOUT_S,
+    PIN,
+    READ_JOB_MARKER,
+    ForkStep,
+    ForkSteps,
+    PinOutcome,
+    sweep,
+)
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
-from durable_streams_cluster.streams.commands import AbortFork, CompleteFork, Create, Pin
+from durable_streams_cluster.streams import jobs
+from durable_streams_cluster.streams.commands import AbortFork, CompleteFork, CompleteJobFork, Create, Pin
 from durable_streams_cluster.streams.group_state import ForkIntent
+from durable_streams_cluster.streams.metadata import ForkOrigin, is_json
 from durable_streams_cluster.streams.outcomes import (
     Created,
     ForkAborted,
@@ -38,6 +48,8 @@ MAX_INTENT_WAIT_S = 10.0
 POLL_S = 0.02
 """The interval at which a waiting request checks the intent."""
 PIN_RETRY_DELAY_S = 0.1
+MARKER_TIMEOUT_S = 2.0
+"""Timeout of the request for a job marker. An intent still ends within ``MAX_INTENT_WAIT_S``."""
 
 
 async def wait_for_intent(view: StreamView, path: str, since_s: float) -> None:
@@ -148,9 +160,10 @@ class IntentCoordinator:
             OutcomeUnknown: The intent may remain, in which case the leader finishes it.
         """
         path = pin.fork_path
-        fork_id = pin.fork_ref.id
         is_pinned = isinstance(answer, Pinned)
-        command = CompleteFork(path, fork_id, answer.origin) if isinstance(answer, Pinned) else AbortFork(path, fork_id)
+        command: CompleteFork | AbortFork = AbortFork(path, pin.fork_ref.id)
+        if isinstance(answer, Pinned):
+            command = await self._build_completion(pin, answer.origin)
         try:
             outcome = await self._group.propose(command)
         except ClusterError as error:
@@ -163,6 +176,26 @@ class IntentCoordinator:
             violation = outcome.violation
             return violation if isinstance(violation, StreamFull) else refusal_to_error(violation)
         return outcome if isinstance(outcome, Created) else answer
+
+    async def _build_completion(self, pin: Pin, origin: ForkOrigin) -> CompleteFork:
+        """Return the command that completes an intent, with the job marker that the fork inherits.
+
+        If the source's shard does not answer, the fork has no marker: an older build would never answer.
+        """
+        command = CompleteFork(pin.fork_path, pin.fork_ref.id, origin)
+        if self._group.view.applied.feature_level < jobs.INHERITANCE_LEVEL or not is_json(origin.content_type):
+            return command
+        try:
+            response = await self._shards.call(
+                self._source_shard(pin), READ_JOB_MARKER, pin, timeout_s=MARKER_TIMEOUT_S
+            )
+        except ClusterError as error:
+            fields = {"path": pin.fork_path, "source": pin.path, "error": str(error)}
+            log.warning("cannot read the job marker of a fork's source", extra={"fields": fields})
+            return command
+        if response.job_marker is None:
+            return command
+        return CompleteJobFork(command.path, command.fork_id, origin, response.job_marker)
 
     def _source_shard(self, pin: Pin) -> int:
         return self._shards.slots.shard_of(pin.path)

@@ -16,6 +16,7 @@ from durable_streams_cluster.streams.outcomes import (
     ForkRefusal,
     Pinned,
 )
+from durable_streams_cluster.streams.user_metadata import JobMarker
 
 CALL_TIMEOUT_S = 5.0
 """Timeout of a call to another shard. That is enough for the shard to elect a leader."""
@@ -33,6 +34,12 @@ class PinResponse(EncodedStruct, frozen=True, array_like=True):
     outcome: PinOutcome
 
 
+class MarkerResponse(EncodedStruct, frozen=True, array_like=True):
+    """The job marker that a fork inherits, if any."""
+
+    job_marker: JobMarker | None
+
+
 class AuditRequest(EncodedStruct, frozen=True, array_like=True):
     """The fork that a pin belongs to."""
 
@@ -41,6 +48,8 @@ class AuditRequest(EncodedStruct, frozen=True, array_like=True):
 
 
 PIN = Method("forks.pin", Pin, PinResponse)
+READ_JOB_MARKER = Method("forks.read_job_marker", Pin, MarkerResponse)
+"""Ask which job marker the fork of a successful ``Pin`` inherits."""
 UNPIN = Method("forks.unpin", Unpin, bool)
 """Remove a pin. The response is always true."""
 AUDIT = Method("forks.audit", AuditRequest, bool)

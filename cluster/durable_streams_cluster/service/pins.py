@@ -16,17 +16,19 @@ from durable_streams_cluster.service.fork_protocol import (
     AUDIT,
     CALL_TIMEOUT_S,
     PIN,
+    READ_JOB_MARKER,
     UNPIN,
     AuditRequest,
     ForkStep,
     ForkSteps,
+    MarkerResponse,
     PinOutcome,
     PinResponse,
     sweep,
 )
 from durable_streams_cluster.service.forks import ForkResolver
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
-from durable_streams_cluster.streams import ownership
+from durable_streams_cluster.streams import jobs, ownership
 from durable_streams_cluster.streams.commands import ConfirmPin, Pin, Unpin
 from durable_streams_cluster.streams.group_state import ForkPin
 from durable_streams_cluster.streams.outcomes import UnpinQueued
@@ -50,6 +52,7 @@ class PinManager:
         self._outbox = outbox
         self._steps = steps
         shards.serve(PIN, self._pin)
+        shards.serve(READ_JOB_MARKER, self._read_job_marker)
         shards.serve(UNPIN, self._unpin)
         shards.serve(AUDIT, self._has_fork)
 
@@ -71,6 +74,17 @@ class PinManager:
                 self._steps.report(ForkStep.PIN_APPLIED)
                 assert isinstance(outcome, PinOutcome)
                 return PinResponse(outcome)
+
+    async def _read_job_marker(self, command: Pin) -> MarkerResponse:
+        view = self._group.view
+        find_pin = partial(view.pin, view.slot_of(command.path), command.fork_ref.id)
+        try:
+            if find_pin() is None:  # A replica that has the pin also has every marker before the fork point.
+                await self._group.read_barrier()
+            pin = find_pin()
+            return MarkerResponse(jobs.find_inherited_marker(view, pin.origin.parent) if pin is not None else None)
+        except StorageError as error:
+            raise self._group.fail(error) from error
 
     async def _unpin(self, command: Unpin) -> bool:
         outcome = await self._group.propose(command)

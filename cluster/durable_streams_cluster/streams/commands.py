@@ -20,6 +20,7 @@ from durable_streams_cluster.streams.metadata import ForkOrigin, StreamRef
 from durable_streams_cluster.streams.metadata import LeaseHolder as LeaseHolder  # noqa: PLC0414 (re-export)
 from durable_streams_cluster.streams.objects import BlockId, ColdExtent, ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.user_metadata import JobMarker
 from durable_streams_proto.slots import REVOCATION_STREAM, SlotRange
 
 
@@ -479,6 +480,12 @@ class CompleteFork(EncodedStruct, frozen=True, array_like=True, tag=44):
     origin: ForkOrigin
 
 
+class CompleteJobFork(CompleteFork, frozen=True, tag=51):
+    """A ``CompleteFork`` for a fork that inherits the last marker of a job."""
+
+    job_marker: JobMarker
+
+
 class AbortFork(EncodedStruct, frozen=True, array_like=True, tag=45):
     """Remove an intent if it still exists, and queue its ``Unpin``."""
 
@@ -568,6 +575,7 @@ InternalCommand = (
     | ConfirmPin
     | ConfirmUnpin
     | CompleteFork
+    | CompleteJobFork
     | AbortFork
     | Hold
     | Release
@@ -716,6 +724,7 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
     ConfirmPin: CommandProperties[ConfirmPin](),
     ConfirmUnpin: CommandProperties[ConfirmUnpin](),
     CompleteFork: CommandProperties[CompleteFork](other_bytes=_encoded_bytes, is_expensive_to_apply=_always),
+    CompleteJobFork: CommandProperties[CompleteJobFork](other_bytes=_encoded_bytes, is_expensive_to_apply=_always),
     AbortFork: CommandProperties[AbortFork](),
     Hold: CommandProperties[Hold](is_allowed_while_read_only=True),
     Release: CommandProperties[Release](is_allowed_while_read_only=True),

@@ -12,14 +12,16 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.formats import EncodedStruct
-from durable_streams_cluster.streams.commands import Append
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.common.formats import ADDED_AT_LEVEL, EncodedStruct
+from durable_streams_cluster.streams.commands import Append, CompleteJobFork
+from durable_streams_cluster.streams.metadata import ForkParent, StreamMeta, StreamRef
 from durable_streams_cluster.streams.user_metadata import JobMarker
 from durable_streams_cluster.streams.view import StreamView, current_user_metadata
 from durable_streams_cluster.streams.writes import PutUserMetadata, Write
 
 PRODUCER_ID = "$attempt"
+INHERITANCE_LEVEL = ADDED_AT_LEVEL[CompleteJobFork.__name__]
+"""The feature level from which a shard's new forks inherit a marker."""
 MAX_MARKER_BYTES = 1024
 MAX_REASON_LENGTH = 200
 """In characters. Even if all of them are escaped, the response to a HEAD request has less than 8 KiB of headers."""
@@ -75,6 +77,22 @@ def store_marker(
         start = current.job_marker.start
     value = replace(current, job_marker=JobMarker(marker.attempt, marker.status, marker.reason, start))
     return replace(meta, user_metadata_bytes=len(value.json)), PutUserMetadata(ref, value)
+
+
+def find_inherited_marker(view: StreamView, parent: ForkParent) -> JobMarker | None:
+    """Return the last marker of a fork's source on this shard, if it is known to precede the fork point.
+
+    Only the position of a ``running`` marker is stored. Any other may be the source's last message.
+    """
+    source = view.meta(parent.ref)
+    if source is None or source.deleted:
+        return None
+    marker = current_user_metadata(view, parent.ref, source).job_marker
+    if marker is None:
+        return None
+    if marker.status == "running":
+        return marker if marker.start < parent.fork_position else None
+    return marker if parent.fork_position == source.tail else None
 
 
 def format_marker(meta: StreamMeta, marker: JobMarker) -> str:

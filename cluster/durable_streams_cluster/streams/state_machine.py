@@ -21,6 +21,7 @@ from durable_streams_cluster.streams import (
     expiry,
     forks,
     intents,
+    jobs,
     leases,
     offloading,
     ownership,
@@ -41,6 +42,7 @@ from durable_streams_cluster.streams.commands import (
     Command,
     Compact,
     CompleteFork,
+    CompleteJobFork,
     ConfirmPin,
     ConfirmUnpin,
     Create,
@@ -93,7 +95,7 @@ from durable_streams_cluster.streams.outcomes import (
     WouldStoreData,
 )
 from durable_streams_cluster.streams.records import Record
-from durable_streams_cluster.streams.user_metadata import UserMetadata
+from durable_streams_cluster.streams.user_metadata import EMPTY, JobMarker, UserMetadata
 from durable_streams_cluster.streams.view import StreamView, current_user_metadata
 from durable_streams_cluster.streams.writes import (
     DequeueUnpin,
@@ -194,6 +196,7 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     stream_id, state = seed_counters(view.group_state(), stamp.wall_ms).allocate_stream_id()
     ref = StreamRef(view.slot_of(command.path), stream_id)
     origin: ForkOrigin | None = None
+    job_marker: JobMarker | None = None
     writes: Sequence[Write] = ()
     if intents.has_remote_source(view, command):
         return Applied(*intents.store_intent(state, ref, command, stamp))
@@ -202,10 +205,13 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
         if not isinstance(attached, tuple):
             return Applied(attached)
         origin, writes = attached
+        if stamp.feature_level >= jobs.INHERITANCE_LEVEL:
+            job_marker = jobs.find_inherited_marker(view, origin.parent)
     meta = _build_meta(command, origin, stamp)
     if (rejection := _check_limits(view, command, meta)) is not None:
         return Applied(rejection)
-    return _store_stream(state, ref, meta, command, stamp, (*writes, *forks.vacate_path(view, command.path)))
+    writes = *writes, *forks.vacate_path(view, command.path)
+    return _store_stream(state, ref, meta, command, stamp, writes, job_marker)
 
 
 def _conclude_intent(view: StreamView, command: CompleteFork | AbortFork, stamp: Stamp) -> Applied:
@@ -224,7 +230,8 @@ def _conclude_intent(view: StreamView, command: CompleteFork | AbortFork, stamp:
     state, removal = intents.remove_intent(view.group_state(), intent)
     state = raise_generation_floor(state, meta.generation)
     writes = removal, *forks.vacate_path(view, command.path)
-    return _store_stream(state, intent.pin.fork_ref, meta, request, stamp, writes)
+    job_marker = command.job_marker if isinstance(command, CompleteJobFork) else None
+    return _store_stream(state, intent.pin.fork_ref, meta, request, stamp, writes, job_marker)
 
 
 def _build_meta(command: Create, origin: ForkOrigin | None, stamp: Stamp) -> StreamMeta:
@@ -260,7 +267,13 @@ def _build_meta(command: Create, origin: ForkOrigin | None, stamp: Stamp) -> Str
 
 
 def _store_stream(
-    state: GroupState, ref: StreamRef, meta: StreamMeta, command: Create, stamp: Stamp, fork_writes: Sequence[Write]
+    state: GroupState,
+    ref: StreamRef,
+    meta: StreamMeta,
+    command: Create,
+    stamp: Stamp,
+    fork_writes: Sequence[Write],
+    job_marker: JobMarker | None,
 ) -> Applied:
     """Store a new stream with its initial content, together with ``fork_writes``."""
     writes = list(fork_writes)
@@ -272,8 +285,10 @@ def _store_stream(
             meta, tail=meta.tail + len(command.body), appended_wall_ms=max(meta.appended_wall_ms, stamp.wall_ms)
         )
         writes.append(PutRecord(ref, Record(meta.tail, command.body), stamp.cluster_ms, meta.appended_wall_ms))
-    if command.user_metadata is not None:
-        writes.append(PutUserMetadata(ref, UserMetadata.initial(command.user_metadata, stamp.wall_ms)))
+    if command.user_metadata is not None or job_marker is not None:
+        value = UserMetadata.initial(command.user_metadata or EMPTY, stamp.wall_ms)
+        meta = replace(meta, user_metadata_bytes=len(value.json))
+        writes.append(PutUserMetadata(ref, replace(value, job_marker=job_marker)))
     due = expiry.deadline(meta)
     meta = replace(meta, closed=command.closed, expiry_due=due)
     if due is not None:

@@ -2,7 +2,7 @@
 
 It is stored under its own key, because ``StreamMeta`` is rewritten on every append. ``StreamMeta`` holds only its size,
 which counts against the owner's quota. A stream that never had user metadata or a job marker has no such key.
-A fork inherits none.
+A fork inherits no user metadata, but may inherit the job marker.
 
 The server interprets one key, ``compact-state`` (docs/guides/state.md#compact-one-stream).
 """

@@ -37,7 +37,7 @@ from durable_streams_cluster.streams.outcomes import Appended, Deleted
 from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
 from durable_streams_cluster.streams.records import Record
 from durable_streams_cluster.streams.usage import OwnerUsage
-from durable_streams_cluster.streams.user_metadata import UserMetadata
+from durable_streams_cluster.streams.user_metadata import JobMarker, UserMetadata
 from durable_streams_proto.slots import SlotRange
 
 FORK = c.Fork("src/é", Offset(2, 5), 3)
@@ -139,6 +139,7 @@ COMMANDS = [
     c.CloseSession(2**63 - 1, 7),
     c.Delete("a/b", session=c.SessionTag(8, 7, 6, c.SessionTag(3, 2, 1), 5, (4,))),
     c.SetLifetime("a/b", 60, None, "{}", "9-0-5", c.AppendQuota(9, 10), 9, None, "1-9-5"),
+    c.CompleteJobFork("a/b", 257, ORIGIN, JobMarker(2, "failed", "x", 4)),
 ]
 
 
@@ -292,6 +293,10 @@ GOLDEN = {
     "command 36 CloseSession": "0191929202039348cf7fffffffffffffff07",
     "command 37 Delete": "0191929202039403a3612f62c09608070696030201c00090059104",
     "command 38 SetLifetime": "0191929202039a1ea3612f623cc0a27b7da5392d302d3593090a0009c0a5312d392d35",
+    "command 39 CompleteJobFork": (
+        "0191929202039533a3612f62cd01019896920709a1730891010000a3612f623cc09192010091949207090008c00205"
+        "9402a66661696c6564a17804"
+    ),
 }
 
 
