@@ -11,12 +11,11 @@ import socket
 import subprocess
 import sys
 import time
-from importlib.metadata import version
 from pathlib import Path
 
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from tests.compat import content
-from tests.compat.deployment import FIXTURES, ORIGINAL_BASE_PORT, FixtureNode, observe, restore
+from tests.compat.deployment import CURRENT_FIXTURE, FIXTURES, ORIGINAL_BASE_PORT, FixtureNode, observe, restore
 from tests.support.server_process import running
 
 HOST_NAME = "fixture"
@@ -32,6 +31,8 @@ def generate(folder: Path) -> dict[str, object]:
     with running(node := FixtureNode(folder, ORIGINAL_BASE_PORT, pack_after="1s", yjs_compaction_threshold="1KiB")):
         asyncio.run(content.write_history(node, "cold", "bucket_objects"))
         asyncio.run(content.write_streams(node))
+        asyncio.run(content.write_lifetimes(node))
+        asyncio.run(content.write_job(node, "job/before-split"))
         asyncio.run(content.write_subscriptions(node))
         asyncio.run(content.write_compacted_data(node))
         upstream_url, recording = asyncio.run(content.record_response(node))
@@ -45,6 +46,7 @@ def generate(folder: Path) -> dict[str, object]:
         assert http.get("/v1/stream/cold").is_error, "the cold stream must need the bucket"
         hidden.rename(folder / "bucket")
         node.admin("read-only", "off")
+        asyncio.run(content.write_job(node, "job/after-split"))
         paths = [*asyncio.run(content.write_after_split(node)), *content.DELETED_PATHS]
         node.admin("read-only", "on")  # Keeps the short leases from expiring.
         assert not http.get("/v1/stream/lease/producer").content, "a lease expired too early; run the generator again"
@@ -63,7 +65,7 @@ def generate(folder: Path) -> dict[str, object]:
 
 
 def main() -> int:
-    target = FIXTURES / version("durable-streams-cluster")
+    target = FIXTURES / CURRENT_FIXTURE
     if target.exists():
         print(f"{target} already exists; delete it only if this version has not been published", file=sys.stderr)
         return 2

@@ -26,6 +26,7 @@ from tests.compat.deployment import (
 from tests.support.fake_llm import running_llm
 from tests.support.server_process import LOOPBACK, Process, clean_environment, wait_until
 
+FAR_FUTURE_MS = 32_503_680_000_000
 DELETED_PATHS = ("deleted", "soft-deleted")
 POSTGRES_CONFIG = 'stream = "app/db"\n[[tables]]\nname = "public.todos"\nstream = "org/{org}/db"\n'
 
@@ -58,7 +59,7 @@ async def write_streams(node: FixtureNode) -> None:
         await client.stream("empty").create()
         await client.stream("closed").create(body=bytes(range(256)), closed=True)
         await client.stream("ttl").create(ttl_s=86_400)
-        await client.stream("expires-at").create(expires_at_ms=32_503_680_000_000)
+        await client.stream("expires-at").create(expires_at_ms=FAR_FUTURE_MS)
         await client.stream("lease/expired").create(content_type=TEXT, lease=WriterLease(1, "died"))
         await client.stream("lease/long").create(content_type=TEXT, lease=WriterLease(3600, "died"))
         for path in ("soft-deleted", "trimmed", "cold", "packed"):
@@ -77,11 +78,40 @@ async def write_streams(node: FixtureNode) -> None:
         wait_until(lambda: "stream-closed" in http.head("/v1/stream/lease/expired").headers, "the lease did not expire")
 
 
+async def write_lifetimes(node: FixtureNode) -> None:
+    """Replace a lifetime of each kind, including that of a stream in the bucket."""
+    async with node.client() as client:
+        await client.stream("lifetime/never").create(ttl_s=3600)
+        await client.stream("lifetime/never").set_lifetime(never=True, metadata={"kept": True})
+        await client.stream("lifetime/ttl").create(expires_at_ms=FAR_FUTURE_MS)
+        await client.stream("lifetime/ttl").set_lifetime(ttl_s=86_400)
+        await client.stream("lifetime/expires-at").create(ttl_s=3600, closed=True)
+        await client.stream("lifetime/expires-at").set_lifetime(expires_at_ms=FAR_FUTURE_MS)
+        await client.stream("cold").set_lifetime(ttl_s=86_400)
+
+
+async def write_job(node: FixtureNode, path: str) -> None:
+    """Write a completed job, and a fork that inherits its marker on each of two shards."""
+    async with node.client() as client:
+        job = client.stream(path, content_type=JSON)
+        await job.create()
+        async with job.attempt() as attempt:
+            await attempt.write("done\n")
+        for shard in range(2):
+            fork = await job.fork(_find_fork_path(path, shard))
+            await fork.close()
+            assert (await fork.head()).job.status == "completed"
+
+
+def _find_fork_path(path: str, shard: int) -> str:
+    """Return a path for a fork that belongs to this one of two shards."""
+    candidates = (f"{path}-fork-{number}" for number in range(100))
+    return next(candidate for candidate in candidates if SlotMap.even(2).shard_of(candidate) == shard)
+
+
 async def _fork_across_shards(client: Client, path: str) -> str:
     """Fork a stream to a path that belongs to the other one of two shards, and return that path."""
-    slots = SlotMap.even(2)
-    candidates = (f"{path}-fork-{number}" for number in range(100))
-    fork_path = next(other for other in candidates if slots.shard_of(other) != slots.shard_of(path))
+    fork_path = _find_fork_path(path, 1 - SlotMap.even(2).shard_of(path))
     fork = await client.stream(path).fork(fork_path)
     await fork.append("forked;")
     return fork_path
@@ -159,6 +189,7 @@ async def write_after_split(node: FixtureNode) -> list[str]:
     """Write new forks and running writer leases, and return the paths of the streams that only clients change."""
     async with node.client() as client:
         await client.stream("cold").append("after the split")
+        await client.stream("text").set_lifetime(expires_at_ms=FAR_FUTURE_MS)
         await client.stream("large").create(body=b"x" * MIN_BLOB_BYTES)
         await _fork_across_shards(client, await _fork_across_shards(client, "text"))
         await client.stream("lease/producer").create(content_type=TEXT)

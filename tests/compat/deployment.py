@@ -3,6 +3,7 @@
 import hashlib
 import os
 import time
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,11 @@ import httpx
 
 from durable_streams_client import Client
 from durable_streams_client.cli.main import main
+from durable_streams_cluster.raft import FEATURE_LEVEL
 from tests.support.server_process import LISTENERS, LOOPBACK, READY_TIMEOUT_S, Server
 
 FIXTURES = Path(__file__).parent / "fixtures"
+CURRENT_FIXTURE = f"{version('durable-streams-cluster')}-format-{FEATURE_LEVEL}"
 ORIGINAL_BASE_PORT = 1437
 JSON = "application/json"
 TEXT = "text/plain"

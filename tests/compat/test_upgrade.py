@@ -3,7 +3,6 @@
 import asyncio
 import json
 import shutil
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +14,9 @@ from durable_streams_client import tokens
 from durable_streams_client.postgres.control import ControlStream
 from durable_streams_client.postgres.position import WHOLE_TRANSACTION, position_key, read_position
 from durable_streams_client.yjs import YjsDocument
-from durable_streams_cluster.raft import FEATURE_LEVEL
 from tests.compat.deployment import (
     ADMIN_TOKEN,
+    CURRENT_FIXTURE,
     FIXTURES,
     LIMITED_TOKEN,
     ORIGINAL_BASE_PORT,
@@ -36,8 +35,7 @@ MANIFESTS = {file.parent.name: json.loads(file.read_text()) for file in sorted(F
 
 
 def test_this_version_and_feature_level_have_a_fixture() -> None:
-    manifest = MANIFESTS.get(version("durable-streams-cluster"), {})
-    assert manifest.get("feature_level") == FEATURE_LEVEL, "set the next version, and run python -m tests.compat"
+    assert CURRENT_FIXTURE in MANIFESTS, "run python -m tests.compat"
 
 
 @pytest.mark.integration
@@ -57,6 +55,7 @@ def test_serves_and_extends_fixture(release: str, source: str, tmp_path: Path) -
     with running(node):
         check_responses(node, manifest["responses"])
         node.admin("read-only", "off")
+        check_feature_level(node, manifest["feature_level"])
         check_writer_state(node)
         check_revocation_and_quota(node)
         asyncio.run(check_subscriptions(node, is_restored=source == "backup"))
@@ -78,6 +77,17 @@ def check_responses(node: FixtureNode, responses: dict[str, dict[str, Any]]) -> 
         for request, expected in responses.items():
             actual = observe(http, request)
             assert {name: actual.get(name) for name in expected} == expected, request
+
+
+def check_feature_level(node: FixtureNode, level: int) -> None:
+    """Check that the data keeps its level during the rollback window, also after a restore."""
+    with node.http() as http:
+        response = http.patch("/v1/stream/ttl", headers={"stream-ttl": "90000"})
+    if level == 1:
+        assert response.status_code == 503
+        assert "needs feature level 2" in response.text
+    else:
+        assert response.status_code == 204
 
 
 def check_writer_state(node: FixtureNode) -> None:
