@@ -57,7 +57,7 @@ class GuardConnection:
     It does not use asyncio's subprocesses, because gevent cannot start one on the blocking client's thread.
 
     Attributes:
-        replies: The pipe that becomes readable when ``receive`` has something to do.
+        replies: The pipe of the replies. Call ``receive`` when it is readable.
         result: The command's exit status, the exception that prevented its start, or None if neither has arrived.
         is_idle: Whether the guard has no child. This is also true once the guard has exited.
         has_exited: Whether the guard has exited.
