@@ -643,9 +643,10 @@ class Stream(_blocking.Stream):
         Raises:
             MetadataVersionMismatchError: The metadata has been replaced, or the stream recreated, since ``if_match``.
             StreamNotFoundError: The stream does not exist, or has already expired.
-            BadRequestError: The lifetime is out of range, or the cluster has not reached feature level 2.
-            TypeError, ValueError: The call does not pass exactly one lifetime, or ``metadata`` is invalid.
-            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            BadRequestError: The lifetime is out of range, or the server is too old to change it.
+            TypeError, ValueError: The call does not pass exactly one lifetime, or a value is invalid.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired. If an upgraded
+                cluster has not reached feature level 2 yet, the call fails at once.
             OutcomeUnknownError: The request may or may not have taken effect. Call ``head`` to find out.
         """
         return self.loop.run(

@@ -28,6 +28,7 @@ from durable_streams_client._internal.retry import (
     SLOW_ATTEMPT_S,
     Backoff,
     has_time_to_retry,
+    needs_upgrade,
     to_unknown_outcome,
 )
 from durable_streams_client._internal.tenants import find_tenant
@@ -429,6 +430,9 @@ class Writer:
     def _on_error(self, operation: _Operation, outcome: DurableStreamError) -> None:
         """Retry or fail an operation that the node has answered with an error."""
         match outcome:
+            case errors.UnavailableError() if operation.message.HasField("set_lifetime") and needs_upgrade(outcome):
+                outcome.retryable = False
+                self._complete(operation, outcome)
             case errors.UnavailableError():
                 self._on_unavailable(operation, outcome)
             case errors.StorageFullError():
