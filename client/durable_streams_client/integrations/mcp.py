@@ -38,7 +38,7 @@ from durable_streams_client.client import Client
 from durable_streams_client.errors import RetentionGoneError, SeqConflictError, StreamNotFoundError
 from durable_streams_client.integrations._paths import normalize_prefix
 from durable_streams_client.integrations._writes import CreationGuard, check_ttl, retry_write
-from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
+from durable_streams_client.streams.keep_alive import RECHECK_INTERVAL_S, RENEWALS_PER_TTL, KeepAlive
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START, Offset
 
@@ -361,13 +361,14 @@ class DurableStreamsEventStore(EventStore):
 
     def _begin_call(self, request: _Request, call_id: str | None) -> None:
         session = request.session
-        if self._ttl_s is None or call_id is None or call_id in session.calls:
+        if call_id is None or call_id in session.calls:
             return
         if session.router is None or session.router.done():
             return
         request.call_id = call_id
         session.calls[call_id] = KeepAlive(self._get_stream(session), self._ttl_s)
-        session.calls[call_id].start(self._ttl_s / RENEWALS_PER_TTL - session.guard.idle_s)
+        interval_s = self._ttl_s / RENEWALS_PER_TTL if self._ttl_s else RECHECK_INTERVAL_S
+        session.calls[call_id].start(interval_s - session.guard.idle_s)
 
     def _get_stream(self, session: _Session) -> Stream:
         return self._client.stream(session.path, content_type="application/json")

@@ -2,12 +2,14 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Self
 
 from durable_streams_client.errors import ClientClosedError, DurableStreamError, StreamNotFoundError
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.types import NOW
 
 log = logging.getLogger(__name__)
@@ -16,7 +18,7 @@ RENEWALS_PER_TTL = 3
 MIN_INTERVAL_S = 1 / RENEWALS_PER_TTL
 """The interval for the shortest possible TTL, which is one second."""
 RECHECK_INTERVAL_S = 20
-"""The interval for a stream that has no known TTL. Another process may still create it with one."""
+"""The longest time between two lookups of the TTL. Another client may set it or shorten it to a minute meanwhile."""
 
 
 class KeepAlive:
@@ -35,7 +37,8 @@ class KeepAlive:
         """
         self._stream = stream
         self._dependencies = dependencies
-        self._default_interval_s = ttl_s / RENEWALS_PER_TTL if ttl_s else RECHECK_INTERVAL_S
+        self._default_interval_s = min(ttl_s / RENEWALS_PER_TTL, RECHECK_INTERVAL_S) if ttl_s else RECHECK_INTERVAL_S
+        self._renewed_at_s = -math.inf
         self._task: asyncio.Task[None] | None = None
         self._is_stopped = False
 
@@ -48,7 +51,7 @@ class KeepAlive:
 
     def start(self, delay_s: float = MIN_INTERVAL_S) -> None:
         """Start on the client's event loop. The default delay suits work that begins with a read or an append."""
-        self._task = asyncio.create_task(self._run(delay_s))
+        self._task = asyncio.create_task(self._run(min(delay_s, RECHECK_INTERVAL_S)))
 
     def stop(self) -> None:
         """Stop permanently. Any thread may call this, even before ``start``."""
@@ -73,15 +76,19 @@ class KeepAlive:
             await asyncio.sleep(interval_s)
 
     async def _renew(self) -> float:
-        """Renew the TTL, and return the number of seconds until the next renewal."""
+        """Look up the TTL, and renew it unless the next call is soon enough. Return the seconds until that call."""
         try:
             ttl_s = (await self._stream.head()).ttl_s
             if not ttl_s:
                 return self._default_interval_s
-            for dependency in self._dependencies:
-                with suppress(StreamNotFoundError):
-                    await dependency.read(NOW)
-            await self._stream.read(NOW)  # A HEAD request does not renew the TTL.
+            interval_s = min(ttl_s / RENEWALS_PER_TTL, self._default_interval_s)
+            now_s = loop_time()
+            if now_s + interval_s >= self._renewed_at_s + ttl_s / RENEWALS_PER_TTL:
+                for dependency in self._dependencies:
+                    with suppress(StreamNotFoundError):
+                        await dependency.read(NOW)
+                await self._stream.read(NOW)  # A HEAD request does not renew the TTL.
+                self._renewed_at_s = now_s
         except StreamNotFoundError:
             return self._default_interval_s
-        return min(ttl_s / RENEWALS_PER_TTL, self._default_interval_s)
+        return interval_s

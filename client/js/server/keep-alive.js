@@ -5,8 +5,8 @@ import { ClusterError, headStream } from "./cluster.js";
 const RENEWALS_PER_TTL = 3;
 /** The interval for the shortest possible TTL, which is one second. Shorter work causes no request. */
 const MIN_INTERVAL_MS = 1000 / RENEWALS_PER_TTL;
-/** It keeps the delay within the range of a timer. */
-const MAX_INTERVAL_MS = 3_600_000;
+/** The longest time between two lookups of the TTL. Another client may set it or shorten it to a minute meanwhile. */
+const RECHECK_INTERVAL_MS = 20_000;
 
 /**
  * Read a stream three times per TTL, until the work ends or the stream is deleted. A writer that holds a lease on the
@@ -26,13 +26,20 @@ export async function keepAlive(cluster, path, work, dependencies = []) {
   const readOptions = { ...options, query: { offset: "now" } };
   try {
     await sleep(MIN_INTERVAL_MS, signal);
-    const head = await headStream(cluster, path, options);
-    const ttlSeconds = Number(head["stream-ttl"]);
-    if (!ttlSeconds) return;
+    let renewedAtMs = -Infinity;
     for (;;) {
-      for (const dependency of dependencies) await cluster.request("GET", dependency, readOptions).catch(ignoreDeleted);
-      await cluster.request("GET", path, readOptions);
-      await sleep(Math.min((ttlSeconds * 1000) / RENEWALS_PER_TTL, MAX_INTERVAL_MS), signal);
+      const head = await headStream(cluster, path, options);
+      const renewalIntervalMs = (Number(head["stream-ttl"]) * 1000) / RENEWALS_PER_TTL;
+      const delayMs = Math.min(renewalIntervalMs || Infinity, RECHECK_INTERVAL_MS);
+      const nowMs = performance.now();
+      if (renewalIntervalMs && nowMs + delayMs >= renewedAtMs + renewalIntervalMs) {
+        for (const dependency of dependencies) {
+          await cluster.request("GET", dependency, readOptions).catch(ignoreDeleted);
+        }
+        await cluster.request("GET", path, readOptions);
+        renewedAtMs = nowMs;
+      }
+      await sleep(delayMs, signal);
     }
   } catch (error) {
     if (!signal.aborted) ignoreDeleted(error);

@@ -2,6 +2,7 @@
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -26,3 +27,28 @@ async def test_renews_stream_that_is_created_later_and_survives_an_error() -> No
             assert await list_paths(client) == ["s"]
         await asyncio.sleep(4)
         assert await list_paths(client) == []
+
+
+@pytest.mark.parametrize("ttl_s", [None, 86_400])
+async def test_follows_ttl_that_is_set_or_shortened_to_a_minute(ttl_s: int | None) -> None:
+    async with virtual_time_client() as client:
+        stream = client.stream("s")
+        await stream.create(ttl_s=ttl_s)
+        with KeepAlive(stream, ttl_s):
+            await asyncio.sleep(1)
+            await stream.set_lifetime(ttl_s=60)
+            await asyncio.sleep(150)
+            assert await list_paths(client) == ["s"]
+        await asyncio.sleep(70)
+        assert await list_paths(client) == []
+
+
+@pytest.mark.parametrize(("ttl_s", "read_count"), [(None, 0), (86_400, 1)])
+async def test_lookups_cause_no_needless_reads(ttl_s: int | None, read_count: int) -> None:
+    async with virtual_time_client() as client:
+        stream = client.stream("s")
+        await stream.create(ttl_s=ttl_s)
+        spy = Mock(wraps=stream)
+        with KeepAlive(spy, ttl_s):
+            await asyncio.sleep(90)
+        assert (spy.head.call_count, spy.read.call_count) == (5, read_count)
