@@ -9,6 +9,7 @@ import os
 import struct
 import sys
 from collections.abc import AsyncIterator, Iterator
+from datetime import UTC, datetime, timedelta
 from typing import BinaryIO
 
 from durable_streams_client._internal.encoding import SerializedJson, check_json, split_messages
@@ -23,6 +24,7 @@ from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.records import MAX_RECORD_BYTES, check_input_size, parse_json_line
 from durable_streams_client.cli.stream_options import (
     PipedMetadata,
+    add_expiry_options,
     add_metadata_option,
     add_path_argument,
     add_type_options,
@@ -99,6 +101,7 @@ def _configure_import(parser: CommandParser) -> None:
         help="input file (default -, standard input)",
     )
     add_type_options(parser)
+    add_expiry_options(parser)
     add_metadata_option(parser)
     parser.add_argument("--close", action="store_true", help="close the stream afterwards")
     _add_format_option(parser)
@@ -251,6 +254,8 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
             output.write(f"{info.metadata_json}\n".encode())
     elif info.metadata:
         sys.stderr.write("the stream's user metadata is not exported: to keep it, pass --metadata-file FILE\n")
+    if option := _format_expiry_option(info):
+        sys.stderr.write(f"the stream's lifetime is not exported: to keep it, pass {option} to import\n")
     shows_progress = sys.stderr.isatty() and not is_standard_output(options.file)
     with open_output(options.file) as output, ProgressBar(shows_progress) as progress:
         async for page in read_pages(stream, options.offset):
@@ -263,6 +268,14 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
         if marker := encode_expiry_marker(info):
             await asyncio.to_thread(output.write, _encode_messages([marker], format_))
     return common.EXIT_OK
+
+
+def _format_expiry_option(info: HeadResult) -> str | None:
+    """Return the option that gives a new stream the same lifetime, or None if the stream has none."""
+    if info.expires_at_ms is not None:
+        expires_at = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=info.expires_at_ms)
+        return f"--expires-at {expires_at.isoformat(timespec='milliseconds')}"
+    return f"--ttl {info.ttl_s}s" if info.ttl_s else None
 
 
 async def _head_exported_stream(client: Client, path: str) -> HeadResult:
@@ -312,8 +325,10 @@ async def _find_batch_bytes(client: Client, path: str, total_bytes: int | None) 
 async def _import_from(source: BinaryIO, client: Client, options: argparse.Namespace) -> int:
     stream = client.stream(options.path, content_type=selected_content_type(options))
     should_create = stream.content_type is not None
-    if not should_create and options.metadata is not None:
-        raise ValueError("--metadata applies when the stream is created, so it requires --json or --content-type")
+    creation_options = {"--metadata": options.metadata, "--ttl": options.ttl, "--expires-at": options.expires_at}
+    for name, value in creation_options.items():
+        if not should_create and value is not None:
+            raise ValueError(f"{name} applies when the stream is created, so it requires --json or --content-type")
     if not should_create:
         try:
             start = (await stream.head()).offset
@@ -339,7 +354,10 @@ async def _import_from(source: BinaryIO, client: Client, options: argparse.Names
         records = read_records(progress)
         if should_create:
             records = await check_first_record(client, stream, records, source.fileno())
-            start = (await stream.create(metadata=options.metadata)).next_offset
+            created = await stream.create(
+                ttl_s=options.ttl, expires_at_ms=options.expires_at, metadata=options.metadata
+            )
+            start = created.next_offset
         async with stream.producer(config=ProducerConfig(batch_bytes=batch_bytes - JSON_ARRAY_BYTES)) as producer:
             writer = MessageImporter(producer, MarkerWriter(stream, start)) if json_stream else producer
             await append_records(writer, records)

@@ -234,10 +234,10 @@ class _StreamCopier:
         except errors.StreamNotFoundError:
             if self._source_offset != START:
                 raise  # The target was deleted during the comparison.
-            created = await _create_like(self._target, info)
-            offset = created.next_offset
-            if created.existed:  # Another run may have created it first, and appended to it.
-                offset = await self._verify_target(info)
+            offset = await self._create_target(info)
+        # Only this project's servers report a metadata version, and can change a lifetime.
+        if info.metadata_version:
+            await self._copy_lifetime(info)
         json_stream = is_json(info.content_type)
         markers = MarkerWriter(self._target, offset)
         copied_bytes = 0
@@ -252,6 +252,33 @@ class _StreamCopier:
         if (info.closed or self._is_source_closed) and (await self._target.close()).next_offset != offset:
             raise _conflict("was changed by another writer")
         return _build_record(self._target.path, copied_bytes, self._source_offset, offset)
+
+    async def _create_target(self, source: HeadResult) -> Offset:
+        """Create the target, and return its tail offset. Another run may create it first, and append to it."""
+        try:
+            created = await _create_like(self._target, source)
+        except errors.StreamExistsError:  # The other run may have seen another lifetime or other metadata.
+            with contextlib.suppress(errors.StreamNotFoundError):
+                return await self._verify_target(source)
+            raise
+        return await self._verify_target(source) if created.existed else created.next_offset
+
+    async def _copy_lifetime(self, source: HeadResult) -> None:
+        """Give the target the source's lifetime. It has another after a change, or from a prefix's default TTL."""
+        target = await self._target.head()
+        if (target.ttl_s, target.expires_at_ms) == (source.ttl_s, source.expires_at_ms):
+            return
+        try:
+            await self._target.set_lifetime(
+                ttl_s=source.ttl_s,
+                expires_at_ms=source.expires_at_ms,
+                never=source.ttl_s is None and source.expires_at_ms is None,
+                metadata=source.metadata_json.encode(),  # It may record the reason for the change.
+                expected_stream_id=target.stream_id,
+            )
+        except errors.DurableStreamError as error:
+            error.add_note("cannot give the target the source's lifetime")
+            raise
 
     async def _append(self, data: bytes, offset: Offset, *, json_stream: bool) -> Offset:
         body = b"[%b]" % data[:-1].replace(b"\n", b",") if json_stream else data

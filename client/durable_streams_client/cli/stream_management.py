@@ -1,4 +1,4 @@
-"""Commands that manage streams: head, metadata, renew, trim, close, delete, fork and list."""
+"""Commands that manage streams: head, metadata, expire, renew, trim, close, delete, fork and list."""
 
 import argparse
 import contextlib
@@ -42,6 +42,7 @@ def register(root: CommandParser) -> None:
     """Add the commands that manage streams."""
     root.add_command("head", "show the state of a stream", _configure_head)
     root.add_command("metadata", "show or replace the user metadata of a stream", _configure_metadata)
+    root.add_command("expire", "change or remove the lifetime of a stream", _configure_expire)
     root.add_command("renew", "renew the writer lease of a stream", _configure_renew)
     root.add_command("trim", "discard the data of a stream before an offset", _configure_trim)
     root.add_command("close", "close a stream to further appends", _configure_close)
@@ -78,6 +79,19 @@ def _configure_metadata(parser: CommandParser) -> None:
         "durable-streams metadata chat/1",
         'durable-streams metadata chat/1 \'{"title": "Trip to Oslo"}\'',
         "durable-streams metadata chat/1 @new.json --if-match 1-0-19b5b1f0c00",
+    )
+
+
+def _configure_expire(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    add_expiry_options(parser, is_change=True)
+    define_command(
+        parser,
+        _expire,
+        "Replace the TTL or expiry time of a stream, even if it is closed. A TTL counts from now.",
+        "durable-streams expire job/1 --ttl 7d",
+        "durable-streams expire job/1 --never",
+        output=False,
     )
 
 
@@ -209,6 +223,12 @@ async def _metadata(client: Client, options: argparse.Namespace) -> int:
     info = await stream.head()
     metadata = SerializedJson(info.metadata_json.encode())
     return print_result(options, info.metadata_json, metadata=metadata, metadataVersion=info.metadata_version)
+
+
+async def _expire(client: Client, options: argparse.Namespace) -> int:
+    stream = client.stream(options.path)
+    await stream.set_lifetime(ttl_s=options.ttl, expires_at_ms=options.expires_at, never=options.never)
+    return common.EXIT_OK
 
 
 async def _trim(client: Client, options: argparse.Namespace) -> int:

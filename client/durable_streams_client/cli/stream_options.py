@@ -59,13 +59,15 @@ def load_metadata(text: str) -> bytes:
     return PipedMetadata(encoded.encode()) if text == "@-" else encoded.encode()
 
 
-def add_expiry_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options that make a new stream expire."""
-    expiry = parser.add_mutually_exclusive_group()
+def add_expiry_options(parser: argparse.ArgumentParser, *, is_change: bool = False) -> None:
+    """Add the options that make a stream expire. A change of lifetime requires one of them, or ``--never``."""
+    expiry = parser.add_mutually_exclusive_group(required=is_change)
     expiry.add_argument("--ttl", metavar="TIME", type=argtypes.whole_seconds, help="expire after this much idle time")
     expiry.add_argument(
         "--expires-at", metavar="TIME", type=argtypes.unix_ms, help="expire at this time, such as 2030-01-01T00:00:00Z"
     )
+    if is_change:
+        expiry.add_argument("--never", action="store_true", help="remove the TTL or expiry time")
 
 
 def define_command(
