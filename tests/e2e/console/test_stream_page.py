@@ -182,6 +182,21 @@ def test_copied_snippets_run_with_hostile_names(
     assert deployment.http.head(stream_url(path)).headers["content-type"] == content_type
 
 
+@pytest.mark.parametrize("lifetime", [{"Stream_TTL": "3600"}, {"Stream_Expires_At": "3000-01-01T00:00:00.123Z"}])
+def test_copied_create_snippet_has_lifetime(
+    console: Console, open_deployment: Deployment, prefix: str, lifetime: dict[str, str]
+) -> None:
+    path = f"{prefix}a"
+    create_stream(open_deployment, path, **lifetime)
+    page = console.open(open_deployment, stream_link(path))
+    open_dialog(page, "Copy as code").get_by_role("tab", name="Create").click()
+    [(name, value)] = lifetime.items()
+    for language in ("curl", "Python"):
+        open_deployment.http.delete(stream_url(path))
+        run_snippet(page, language, None)
+        assert open_deployment.http.head(stream_url(path)).headers[name.replace("_", "-")] == value
+
+
 @pytest.mark.parametrize(
     ("operation", "shown", "hidden"), [("read", "secret", "Size"), ("list", "Messages are hidden", "secret")]
 )

@@ -24,12 +24,15 @@ function quotePython(text) {
   return JSON.stringify(text).replace(/(?! )[\p{C}\p{Z}]/gu, escapeChar);
 }
 
-function curlCommand(operation, { path, contentType }) {
+function curlCommand(operation, { path, contentType, ttlSeconds, expiresAt }) {
   const url = (target, query) => quoteShell(apiUrl(streamPath(target), query));
   const header = (name, value) => `-H ${quoteShell(`${name}: ${value}`)}`;
   const sample = classifyContent(contentType) === "json" ? SAMPLE_JSON : "hello";
+  const lifetime = [];
+  if (ttlSeconds !== undefined) lifetime.push(header("Stream-TTL", ttlSeconds));
+  if (expiresAt) lifetime.push(header("Stream-Expires-At", expiresAt));
   const [target, ...options] = {
-    create: [`-X PUT ${url(path)}`, header("Content-Type", contentType)],
+    create: [`-X PUT ${url(path)}`, header("Content-Type", contentType), ...lifetime],
     append: [`-X POST ${url(path)}`, header("Content-Type", contentType), `-d ${quoteShell(sample)}`],
     read: [url(path, { tail: TAIL_COUNT })],
     follow: [`-N ${url(path, { tail: TAIL_COUNT, live: "sse" })}`],
@@ -41,14 +44,17 @@ function curlCommand(operation, { path, contentType }) {
   return [`curl ${target}`, ...options].join(" \\\n  ");
 }
 
-function pythonStatements(operation, { path, contentType }) {
+function pythonStatements(operation, { path, contentType, ttlSeconds, expiresAt }) {
   const [sample, content, iterator] = {
     json: [SAMPLE_JSON, "json()", "iter_json()"],
     text: ['"hello"', "text()", "iter_text()"],
     binary: ['b"hello"', "data", "iter_bytes()"],
   }[classifyContent(contentType)];
+  const createArguments = [`content_type=${quotePython(contentType)}`];
+  if (ttlSeconds !== undefined) createArguments.push(`ttl_s=${ttlSeconds}`);
+  if (expiresAt) createArguments.push(`expires_at_ms=${Date.parse(expiresAt)}`);
   return {
-    create: [`stream.create(content_type=${quotePython(contentType)})`],
+    create: [`stream.create(${createArguments.join(", ")})`],
     append: [`stream.append(${sample})`],
     read: [`print(stream.read_all(tail=${TAIL_COUNT}).${content})`],
     follow: [`for message in stream.consume(tail=${TAIL_COUNT}).${iterator}:`, "    print(message)"],
@@ -84,7 +90,7 @@ export function setupNote(language) {
 
 /**
  * Return a panel that shows a sequence of operations as curl commands or as a Python program.
- * @param {{path: string, contentType: string}} stream
+ * @param {{path: string, contentType: string, ttlSeconds?: number, expiresAt?: string}} stream
  * @param {Operation[]} operations
  * @returns {{element: HTMLElement, setOperations: (operations: Operation[]) => void}}
  */
