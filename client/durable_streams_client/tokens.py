@@ -61,7 +61,7 @@ def mint(
         read: The paths that the holder may read, including live reads.
         append: The paths that the holder may append to and close.
         create: The paths that the holder may create.
-        delete: The paths that the holder may delete and trim.
+        delete: The paths that the holder may delete and trim, and whose lifetime it may change.
         list: The prefixes whose streams the holder may list.
         subscribe: The paths that the holder may watch with subscriptions, which also require ``read``.
         wake: The paths that the holder may name as the wake stream of a subscription.
