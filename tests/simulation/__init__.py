@@ -33,6 +33,9 @@ From seed 40 on, two thirds of the seeds pack all streams within seconds. ``pack
 against trims, forks, deletions and recreation. From seed 100 on, half of those seeds move the data to a faulty bucket
 instead (see ``cold_tier``).
 
+From seed 200 on, ``lifetime_workload`` changes the lifetimes of streams, often just before their deadline, and
+``lifetime_checker`` checks that none expires early or comes back.
+
 ``access`` enables authentication in two thirds of the seeds, and admits each client's request with the node's own
 checks. ``rejected_workload`` checks that nodes refuse appends without permission or with invalid events.
 

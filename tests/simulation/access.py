@@ -17,6 +17,7 @@ from durable_streams_cluster.streams.commands import (
     Delete,
     RenewLease,
     ReplaceMetadata,
+    SetLifetime,
     Trim,
     WriteCommand,
 )
@@ -41,6 +42,7 @@ _REQUEST_TYPES = {
     Delete: pb.DeleteRequest,
     RenewLease: pb.RenewLeaseRequest,
     ReplaceMetadata: pb.ReplaceMetadataRequest,
+    SetLifetime: pb.SetLifetimeRequest,
     Trim: pb.TrimRequest,
 }
 

@@ -84,6 +84,7 @@ BUSY_LEADER_KNOB = (replica, "MIN_WRITES_TO_SEND_FIRST", (1, 2, 4))
 FIRST_PACKING_SEED = 40
 FIRST_BUCKET_SEED = 100
 FIRST_BUSY_LEADER_SEED = 130
+FIRST_LIFETIME_SEED = 200
 
 
 def is_packing_seed(seed: int) -> bool:
@@ -104,6 +105,11 @@ def is_bucket_seed(seed: int) -> bool:
     """Return whether a seed has a bucket, as half of the packing seeds do, except for the first ones."""
     number = seed % 1_000_000
     return number >= FIRST_BUCKET_SEED and number % 3 == 1
+
+
+def is_lifetime_seed(seed: int) -> bool:
+    """Return whether a seed changes lifetimes, as all do except for the first ones, which detect other planted bugs."""
+    return seed % 1_000_000 >= FIRST_LIFETIME_SEED
 
 
 def randomize_knobs(seed: int, random: Random) -> None:

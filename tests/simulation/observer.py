@@ -115,6 +115,8 @@ class Observer:
         """
         self.max_applied = 0
         """The highest index that any node has applied."""
+        self.logged_wall_ms: list[int] = []
+        """The wall time of each entry that any node has written to its log, in the order of the writes."""
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
@@ -259,6 +261,7 @@ class Observer:
             store.log[index] = op.value
             store.batch_of[index] = batch_number
             entry = decode_entry(index, op.value)
+            self.logged_wall_ms.append(entry.wall_ms)
             store.logged_memberships.pop(index, None)
             if entry.kind is EntryKind.MEMBERSHIP:
                 store.logged_memberships[index] = decode(entry.data)

@@ -12,6 +12,7 @@ from zlib import crc32
 
 from durable_streams_cluster.service.fork_protocol import ForkStep
 from tests.simulation.copies import run_random_copy
+from tests.simulation.lifetime_workload import count_cancelled_expiries
 from tests.simulation.sharding.faults import SHARD_FAULTS
 from tests.simulation.sharding.world import ShardedWorld
 from tests.simulation.world import MIN_FAULTS, SingleShardWorld, simulated_environment
@@ -28,8 +29,15 @@ _PACKING_COVERAGE = (
     *("offloaded by the leader", "stalled upload", "cut blocks purged", "object deleted", "bucket emptied"),
     *("bucket outage", "bucket request failed", "bucket request timed out", "late upload", "corrupt download"),
 )
+_LIFETIME_KINDS = ("TTL", "expiry time", "never")
+_LIFETIME_COVERAGE = (
+    *(f"lifetime changed from {old} to {new}" for old in _LIFETIME_KINDS for new in _LIFETIME_KINDS),
+    *("change raced deadline", "Expire cancelled by a change", "changed lifetime ended", "shortened lifetime enforced"),
+    *("change rejected by If-Match", "change with unknown outcome", "delayed change rejected"),
+)
 REQUIRED_COVERAGE = (
     *_PACKING_COVERAGE,
+    *_LIFETIME_COVERAGE,
     *("kill", "power cut", "power cut all nodes", "terminate", "pause", "wall clock jump"),
     *("partition", "one way partition", "pair partition", "reset connections", "clog link"),
     *("unstable leaders", "figure eight", "contested elections", "voter crash in split vote"),
@@ -48,6 +56,7 @@ REQUIRED_COVERAGE = (
 """Events that must each occur in a minimum share of the seeds, to prove that the simulation exercises them."""
 REQUIRED_SHARDED_COVERAGE = (
     *_PACKING_COVERAGE,
+    *_LIFETIME_COVERAGE,
     *SHARD_FAULTS,
     *(f"crash after {step}" for step in ForkStep),
     *("leader change", "snapshot installed", "node removed", "unknown outcome", "live read reconnected"),
@@ -87,7 +96,8 @@ def run(seed: int, *, traces: bool = False) -> Result:
         try:
             # A killed process leaves coroutines that were never started.
             warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
-            loop.run_until_complete(world.run())
+            with count_cancelled_expiries(world.coverage):
+                loop.run_until_complete(world.run())
             if seed % COPY_EVERY == 0 and not world.violations:
                 loop.run_until_complete(run_random_copy(world))
             if world.cold_workload is not None and not world.violations:
@@ -96,7 +106,7 @@ def run(seed: int, *, traces: bool = False) -> Result:
             world.violations.append(f"{type(error).__name__}: {error}")
         world.violations += [f"{type(error).__name__}: {error}" for error in loop.failures]
         if not world.violations:
-            world.violations += check(world.history.ops, ExpiryTolerance(early_fraction=0.03 + world.drift))
+            world.violations += check(world.history.ops, ExpiryTolerance(early_fraction=world.early_expiry_fraction))
         if not world.violations and (world.acked < world.min_acked or world.fault_count < MIN_FAULTS):
             world.violations.append(
                 f"too little progress: {world.acked} acknowledged writes, {world.fault_count} faults"

@@ -24,9 +24,9 @@ from tests.support.kv import has_key
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [11, 121, FIRST_SHARDED_SEED + 1])
+@pytest.mark.parametrize("number", [11, 121, FIRST_SHARDED_SEED + 200])
 def test_seed_passes_identically_in_two_processes(number: int) -> None:
-    """The run must not depend on the iteration order of sets. Seed 121 has a bucket."""
+    """The run must not depend on the iteration order of sets. Seed 121 has a bucket, and the last changes lifetimes."""
     outputs = [
         subprocess.run(
             [sys.executable, "-m", "tests.simulation", "--seed", str(number)],

@@ -35,10 +35,12 @@ from tests.simulation.knobs import (
     PACKING_KNOBS,
     SHARDING_KNOBS,
     is_bucket_seed,
+    is_lifetime_seed,
     is_packing_seed,
     randomize_knobs,
 )
 from tests.simulation.lease_workload import LeaseWorkload
+from tests.simulation.lifetime_workload import LifetimeWorkload
 from tests.simulation.live_readers import LiveReader
 from tests.simulation.loop import VirtualLoop, context_of
 from tests.simulation.network import LinkConditions, Network
@@ -102,6 +104,8 @@ class World:
         lossy = random.random() < 0.5
         self.network = Network(loop, Random(random.getrandbits(62)), LinkConditions(random, lossy=lossy))
         self.drift = random.choice((0.0, 0.0005, 0.02))
+        self.early_expiry_fraction = 0.03 + self.drift
+        """The fraction of its TTL by which a stream may expire early."""
         self.flush_bytes = random.choice((20_000, 10**9))
         self.access_policy = Random(f"access {seed}").choice(ACCESS_POLICIES)
         """The contents of every node's auth file, or None if authentication is disabled."""
@@ -137,6 +141,12 @@ class World:
                 self.attach_bucket(store, is_copy=False)
                 self.cold_workload = ColdWorkload(self, 700, random, store)
             self.clients.append(self.cold_workload or PackingWorkload(self, 700, random))
+
+    def configure_lifetimes(self) -> None:
+        """Add the clients that change lifetimes, if this seed has them."""
+        if is_lifetime_seed(self.seed):
+            for number in (900, 901):
+                self.clients.append(LifetimeWorkload(self, number, Random(f"lifetimes {self.seed} {number}")))
 
     def attach_bucket(self, store: SimObjectStore, *, is_copy: bool) -> None:
         """Give all groups a bucket. Call this before their nodes start."""
@@ -386,6 +396,7 @@ class SingleShardWorld(World):
         self.clients.append(SdkWorkload(self, 203, Random(random.getrandbits(62))))
         self.clients.append(LeaseWorkload(self, 204, Random(f"leases {seed}")))
         self.clients.append(RejectedWorkload(self, 205, Random(f"rejected {seed}")))
+        self.configure_lifetimes()
         self.configure_packing()
         self.live_readers = [
             LiveReader(self, number, Random(random.getrandbits(62)), random.choice(PLAIN_PATHS + CLOSABLE_PATHS[:1]))

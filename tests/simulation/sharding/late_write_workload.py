@@ -5,8 +5,9 @@ from contextlib import suppress
 
 from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import ClusterError
-from durable_streams_cluster.streams.commands import Append, Create, Delete, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Create, Delete, ReplaceMetadata, SetLifetime, WriteCommand
 from tests.simulation.clients import TEXT, Client
+from tests.simulation.knobs import is_lifetime_seed
 from tests.simulation.node import BrokenConnection
 from tests.simulation.sharding.deployment import Deployment
 
@@ -40,7 +41,10 @@ class LateWriteWorkload(Client):
         send = self.retry_until_response
         create = Create(path, TEXT, None, None, False, b"", None)
         close = Append(path, None, b"", True, None, None)
-        command = self.random.choice((Delete(path), close, ReplaceMetadata(path, LATE_METADATA)))
+        commands: list[WriteCommand] = [Delete(path), close, ReplaceMetadata(path, LATE_METADATA)]
+        if is_lifetime_seed(world.seed):
+            commands.append(SetLifetime(path, 0, None))
+        command = self.random.choice(commands)
         await send(lambda streams: streams.submit(create))
         router = self.random.choice([node for node in world.nodes if node.cluster is not world.cluster_of(path)])
         world.late_paths.add(path)

@@ -56,5 +56,6 @@ class ShardedWorld(Deployment):
             LateWriteWorkload(self, 600, Random(f"late writes {seed}")),
             *(FailoverWorkload(self, 800 + shard, Random(f"failover {seed} {shard}"), shard) for shard in range(2)),
         ]
+        self.configure_lifetimes()
         self.configure_packing()
         self.live_readers = [LiveReader(self, number, new_random(), random.choice(PLAIN_PATHS)) for number in range(2)]
