@@ -30,6 +30,7 @@ from tests.support.server_process import Server, running
 pytestmark = pytest.mark.integration
 
 APPENDS = ("first ", "second ", "lost")
+EXPIRES_AT_MS = 32_503_680_000_000
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +40,8 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> FileRepository:
     with running(Server(folder / "node")) as node, Client(f"127.0.0.1:{node.ports['grpc']}") as client:
         target = ["--target", f"127.0.0.1:{node.ports['grpc']}"]
         stream = client.stream("s", content_type="text/plain")
-        stream.create()
+        stream.create(ttl_s=3600)
+        stream.set_lifetime(expires_at_ms=EXPIRES_AT_MS)
         leased = client.stream("leased", content_type="text/plain")
         leased.create(lease=WriterLease(2, "died"))
         writer = leased.producer()
@@ -88,6 +90,7 @@ def test_restores_only_writes_acknowledged_before_backup(backups: FileRepository
     with running(server), Client(f"127.0.0.1:{server.ports['grpc']}") as client:
         stream = client.stream("s", content_type="text/plain")
         assert b"".join(stream.read().bodies) == b"first second "
+        assert (stream.head().ttl_s, stream.head().expires_at_ms) == (None, EXPIRES_AT_MS)
         stream.append(b"new!")
         with backups.open("lost") as file:
             lost = file.read().decode()

@@ -32,6 +32,7 @@ from tests.support.server_process import LOOPBACK, Server, running, wait_until
 pytestmark = pytest.mark.integration
 
 PATHS = [f"chats/{number}" for number in range(8)]
+CHANGED_TTL_S = 86_400
 
 
 class Backups(NamedTuple):
@@ -57,8 +58,11 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Backups:
     with running(Server(folder, bucket=str(bucket), pack_after="1s")) as node:
         target = "--target", f"{LOOPBACK}:{node.ports['grpc']}"
         for path in PATHS:
-            httpx.put(node.stream(path), content=Random(path).randbytes(300_000)).raise_for_status()
+            headers = {"stream-expires-at": "3000-01-01T00:00:00Z"}
+            httpx.put(node.stream(path), headers=headers, content=Random(path).randbytes(300_000)).raise_for_status()
         wait_until(lambda: gauge(node, "objects") > 0, "nothing was offloaded")
+        for path in PATHS:
+            httpx.patch(node.stream(path), headers={"stream-ttl": str(CHANGED_TTL_S)}).raise_for_status()
         assert admin("backup", "create", repository, "--final", *target) == 0
         assert admin("read-only", "off", "--unseal", *target) == 0
         for _ in range(2):
@@ -80,11 +84,15 @@ def forget_splits(backups: Backups) -> None:
 
 
 def read_shards(directory: Path) -> Iterator[StreamReader]:
-    """Yield the state of both shards, after checking that each has exactly its own streams."""
+    """Yield the state of both shards, after checking that each has exactly its own streams and lifetimes."""
     for shard in range(2):
         with closing(ReadOnlyStore.open(directory / f"shard-{shard}-of-2")) as kv:
             view = StreamReader(kv)
-            assert view.paths("chats/", "", 100) == [path for path in PATHS if SlotMap.even(2).shard_of(path) == shard]
+            paths = [path for path in PATHS if SlotMap.even(2).shard_of(path) == shard]
+            assert view.paths("chats/", "", 100) == paths
+            assert {view.find_live(path)[1].ttl_s for path in paths} == {CHANGED_TTL_S}
+            due = [view.due_expiries(wall=wall, until_ms=2**62, limit=100) for wall in (False, True)]
+            assert list(map(len, due)) == [len(paths), 0]
             yield view
 
 

@@ -16,7 +16,7 @@ from durable_streams_cluster.service import packer
 from durable_streams_cluster.service.scan import OperationAborted
 from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams import blocks, offloading
-from durable_streams_cluster.streams.commands import AddObject, Delete, Fork, Purge, Trim
+from durable_streams_cluster.streams.commands import AddObject, Delete, Fork, Purge, SetLifetime, Trim
 from durable_streams_cluster.streams.objects import ObjectRow
 from tests.cluster.cold_tier.harness import AGE_S, BODY, ColdNode, start_cold_node
 from tests.support.packing import pack
@@ -220,6 +220,22 @@ async def test_abandons_upload_if_another_leader_took_its_number(monkeypatch: py
         await node.tier.uploader.flush()
     assert not node.bucket.objects
     assert await node.content("chat") == 10 * BODY
+
+
+async def test_offloaded_stream_follows_its_changed_lifetime() -> None:
+    node = await start_cold_node()
+    await node.streams.submit(create("chat", ttl_s=2 * AGE_S))
+    await node.write("chat")
+    await node.offload()
+    assert node.extents("chat")
+    await node.streams.submit(SetLifetime("chat", None, None))
+    await asyncio.sleep(3 * AGE_S)
+    assert await node.content("chat") == 10 * BODY
+    await node.streams.submit(SetLifetime("chat", 1, None))
+    await asyncio.sleep(2)
+    assert not isinstance(await node.streams.head("chat"), StreamInfo)
+    await node.sweep(4)
+    assert not node.bucket.data_paths
 
 
 async def test_offloading_does_not_renew_ttl() -> None:

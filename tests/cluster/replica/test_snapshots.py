@@ -16,8 +16,9 @@ from durable_streams_cluster.replica.snapshots import (
 )
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
-from durable_streams_cluster.streams.commands import Create
-from durable_streams_cluster.streams.outcomes import Appended, Created
+from durable_streams_cluster.storage.stream_reader import StreamReader
+from durable_streams_cluster.streams.commands import Create, SetLifetime
+from durable_streams_cluster.streams.outcomes import Appended, Created, LifetimeSet
 from tests.cluster.replica.harness import Node, append, create
 from tests.cluster.replica.lagging_follower import (  # noqa: F401
     BODY,
@@ -294,6 +295,20 @@ def test_snapshot_includes_forks_and_sessions() -> None:
     assert isinstance(cluster.commit(from_stream), Created)
     cluster.partitioned.clear()
     assert_converged(cluster)
+
+
+def test_snapshot_includes_changed_lifetime() -> None:
+    cluster = make_lagging_cluster()
+    assert isinstance(cluster.commit(SetLifetime("kept", None, 2**50)), LifetimeSet)
+    for _ in range(100):  # Moves the change out of the retained log.
+        cluster.commit(append("new", BODY))
+    cluster.partitioned.clear()
+    assert_converged(cluster)
+    assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
+    view = StreamReader(cluster.nodes["n3"].kv)
+    _, meta = view.find_live("kept")
+    assert (meta.ttl_s, meta.expires_at_ms) == (None, 2**50)
+    assert [len(view.due_expiries(wall=wall, until_ms=2**62, limit=9)) for wall in (False, True)] == [0, 1]
 
 
 def test_snapshot_from_newer_build_stops_node_before_install() -> None:
