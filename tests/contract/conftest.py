@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.contract.harness import FRONTENDS, KEY, LANGUAGES, Backend, Page, running_backend
+from tests.contract.harness import EXPIRING_PREFIX, FRONTENDS, KEY, LANGUAGES, Backend, Page, running_backend
 from tests.support.server_process import Server, running_server
 
 
@@ -14,7 +14,11 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     auth_file = tmp_path_factory.mktemp("contract") / "auth.toml"
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
-    with running_server("--in-memory", auth_file=str(auth_file), max_append_bytes="1MiB") as server:
+    config_file = auth_file.with_name("streams.toml")
+    config_file.write_text(f'[prefixes."tenants/{EXPIRING_PREFIX}"]\nttl = "1h"\n')
+    with running_server(
+        "--in-memory", f"--config={config_file}", auth_file=str(auth_file), max_append_bytes="1MiB"
+    ) as server:
         yield server
 
 

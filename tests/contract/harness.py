@@ -41,6 +41,8 @@ from tests.support.server_process import LOOPBACK, ROOT, Process, Server, clean_
 KEY = "k" * 40
 LANGUAGES = ("python", "typescript")
 FRONTENDS = ("ai-sdk", "tanstack")
+EXPIRING_PREFIX = "expiring-"
+"""The streams of a tenant whose name starts with this have a default TTL of one hour."""
 Json = dict[str, Any]
 
 

@@ -60,7 +60,7 @@ export class ClusterError extends Error {
     this.status = status;
     /**
      * The server's error code. It is `unreachable` without a response, `http_error` for a proxy's response, and
-     * `outcome_unknown` for an append that may have been stored and is not safe to repeat.
+     * `outcome_unknown` for a write that may have been stored and is not safe to repeat.
      */
     this.code = code;
     /** The headers of the response. */
@@ -75,12 +75,18 @@ export class ClusterError extends Error {
   }
 }
 
-/** The failure of an append that may have been stored, and that a retry could store again. */
+/** The failure of an append or a change of a lifetime that may have been stored, and that is not safe to repeat. */
 class OutcomeUnknownError extends ClusterError {
-  /** @param {ClusterError} cause */
-  constructor(cause) {
+  /**
+   * @param {ClusterError} cause
+   * @param {string} method
+   */
+  constructor(cause, method) {
     const { status, headers, details } = cause;
-    const advice = "the append may or may not have been stored; send producer headers to make retries safe";
+    const advice =
+      method.toUpperCase() === "PATCH"
+        ? "the lifetime may or may not have been changed"
+        : "the append may or may not have been stored; send producer headers to make retries safe";
     super(`${cause.message}; ${advice}`, { status, code: "outcome_unknown", headers, details, cause });
   }
 
@@ -135,7 +141,7 @@ export class Cluster {
    *
    * An append is never stored twice. Unless it has producer headers, has a condition or closes the stream, it is
    * repeated only if nothing was stored, as after a refused connection or the server's own 503. After a lost response or
-   * a proxy's error, it throws with the code `outcome_unknown`.
+   * a proxy's error, it throws with the code `outcome_unknown`. So does a change of a lifetime.
    * @param {string} method
    * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
    * @param {RequestOptions} [options]
@@ -293,7 +299,7 @@ export class Cluster {
       const cause = isUnsent ? failure.cause : failure;
       const message = `${operation} failed: ${describe(cause)}`;
       const error = new ClusterError(message, { status: 0, code: "unreachable", cause });
-      throw isRepeatable || isUnsent ? error : new OutcomeUnknownError(error);
+      throw isRepeatable || isUnsent ? error : new OutcomeUnknownError(error, method);
     } finally {
       timer.stop();
       signal?.removeEventListener("abort", abort);
@@ -309,7 +315,7 @@ export class Cluster {
     const code = details?.code ?? "http_error";
     const error = new ClusterError(message, { status, code, headers: new Headers(reply.headers), details });
     const mayBeStored = isRouteMissing || (status >= 500 && !NOT_STORED_CODES.includes(code));
-    throw mayBeStored && !isRepeatable ? new OutcomeUnknownError(error) : error;
+    throw mayBeStored && !isRepeatable ? new OutcomeUnknownError(error, method) : error;
   }
 
   /**
@@ -328,6 +334,9 @@ export class Cluster {
    * @param {Headers} headers
    */
   #isRepeatable(method, url, headers) {
+    // A delayed attempt could undo a later change.
+    if (method.toUpperCase() === "PATCH" && (headers.has("stream-ttl") || headers.has("stream-expires-at")))
+      return false;
     if (!isPlainAppend(method, headers)) return true;
     // A POST to a reserved path, such as a worker's claim, is not an append.
     return this.#roots.some((root) => url.href.startsWith(`${root}__ds/`));

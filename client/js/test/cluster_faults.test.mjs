@@ -155,6 +155,13 @@ for (const [sender, clusterOptions] of Object.entries({ "by default": {}, "with 
       assert.equal(await (await append(cluster)).text(), "b");
     });
 
+    test(`does not repeat a change of a lifetime after ${name}, ${sender}`, async (t) => {
+      const { first, second, cluster } = await startPair(t);
+      first.serve = fault;
+      await assert.rejects(cluster.request("PATCH", "s", { headers: { "Stream-TTL": "60" } }), UNKNOWN_OUTCOME);
+      assert.deepEqual([first.requestCount, second.requestCount], [1, 0]);
+    });
+
     test(`repeats a producer's append after ${name}, ${sender}`, async (t) => {
       const { first, cluster } = await startPair(t);
       first.serve = fault;

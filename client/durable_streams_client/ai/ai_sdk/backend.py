@@ -79,7 +79,7 @@ from durable_streams_client.errors import (
     TooLargeError,
     UnavailableError,
 )
-from durable_streams_client.streams.keep_alive import RENEWALS_PER_TTL, KeepAlive
+from durable_streams_client.streams.keep_alive import RECHECK_INTERVAL_S, RENEWALS_PER_TTL, KeepAlive
 
 _RESPONSE_ID = re.compile("[0-9a-f]{32}")
 
@@ -649,8 +649,7 @@ class AiSdkChats(ChatBackend):
             writing = self._writer.start_writing(path, response_id, call_model, sink, finalize)
             writing.add_done_callback(lambda _: leased.stop_heartbeats())  # A cancelled task does not finalize.
         chat.meter.start_answer(writing)
-        if ttl_s:
-            _renew_while_writing(log, ttl_s, writing)
+        _renew_while_writing(log, ttl_s, writing)
         await log.tidy()
         return message, writing
 
@@ -724,11 +723,12 @@ async def _iterate(chunks: Sequence[Chunk]) -> AsyncGenerator[Chunk]:
         yield chunk
 
 
-def _renew_while_writing(log: ChatLog, ttl_s: int, writing: asyncio.Task[None]) -> None:
+def _renew_while_writing(log: ChatLog, ttl_s: int | None, writing: asyncio.Task[None]) -> None:
     """Keep a chat from expiring during a response. Until that ends, neither its writer nor a page uses the log."""
     retained = [log.chat.child(response_id) for response_id in log.transcript.retained_ids]
     keep_alive = KeepAlive(log.chat.stream, ttl_s, dependencies=retained)
-    keep_alive.start(delay_s=ttl_s / RENEWALS_PER_TTL)
+    # A chat without a TTL can get one during the response.
+    keep_alive.start(delay_s=ttl_s / RENEWALS_PER_TTL if ttl_s else RECHECK_INTERVAL_S)
     writing.add_done_callback(lambda _: keep_alive.stop())
 
 

@@ -16,6 +16,7 @@ from durable_streams_client.ai.ai_sdk.responses import UIMessageSink, create_res
 from durable_streams_client.ai.chats.answer_writer import OpenSource, ResponseWriter
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunks
 from durable_streams_client.ai.chats.errors import NO_STORE
+from durable_streams_client.ai.chats.lifetime import REPLAY_PREFIX
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -34,7 +35,7 @@ def location_response(read_url: str, stream: Stream) -> Response:
 
 async def store_replay(chat: Chat, replay_id: str, replay: Sequence[Chunk]) -> Stream:
     """Store a complete replay that fits into one append, unless its stream exists."""
-    stream = chat.child(replay_id)
+    stream = chat.child(REPLAY_PREFIX + replay_id)
     body = encode_chunks(replay)
     await chat.retry_write(lambda: stream.create(ttl_s=REPLAY_TTL_S, body=body, closed=True))
     await _confirm_replay(chat, stream)
@@ -43,7 +44,7 @@ async def store_replay(chat: Chat, replay_id: str, replay: Sequence[Chunk]) -> S
 
 async def start_copy(writer: ResponseWriter, chat: Chat, message: Message, open_source: OpenSource) -> Stream:
     """Write a replay to a temporary stream in the background, and return that stream."""
-    copy_id = uuid4().hex
+    copy_id = REPLAY_PREFIX + uuid4().hex
     copy = await create_response(writer, chat, copy_id, message, REPLAY_TTL_S)
     with ExitStack() as cleanup:
         config = writer.producer_config(chat.meter.ticks_per_append)

@@ -28,6 +28,7 @@ from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.format_version import require_supported_format
 from durable_streams_client.ai.chats.json_incremental import parse_page
 from durable_streams_client.ai.chats.json_validation import MAX_CHAT_BYTES, is_same
+from durable_streams_client.ai.chats.lifetime import align_response
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat, child_ttl_s
 from durable_streams_client.errors import (
     ChatBusyError,
@@ -123,6 +124,11 @@ class ChatLog:
                     config = self._writer.producer_config(self.chat.meter.ticks_per_append)
                     producer = response.producer(config=config)  # It renews the lease during the commit.
                     cleanup.callback(producer.abort)
+                    try:
+                        await align_response(self.chat, response)
+                    except DurableStreamError:
+                        await self._discard_response(response_id)
+                        raise
                     if await self._append(record, response_id):
                         cleanup.pop_all()
                         return StartedResponse(messages, producer, ttl_s)
@@ -159,7 +165,7 @@ class ChatLog:
 
     async def _delete_responses(self, old_ids: set[str]) -> None:
         with contextlib.suppress(DurableStreamError):
-            children = await self.chat.list_children()
+            children = await self.chat.list_children(timeout_s=OPTIONAL_TIMEOUT_S)
             changed_at_ms = {name: child.last_append_at_ms or child.created_at_ms for name, child in children.items()}
             cutoff_ms = max(changed_at_ms.values(), default=0) - READ_GRACE_MS
             expired = [name for name, at_ms in changed_at_ms.items() if name in old_ids and at_ms <= cutoff_ms]

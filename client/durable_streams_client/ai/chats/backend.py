@@ -21,6 +21,7 @@ from durable_streams_client.ai.chats.answer_writer import (
 from durable_streams_client.ai.chats.chunks import JSON_TYPE
 from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, UserLimitError, to_error_response
 from durable_streams_client.ai.chats.file_urls import parse_file_origins
+from durable_streams_client.ai.chats.lifetime import set_chat_lifetime
 from durable_streams_client.ai.chats.listings import ChatList, SharedListings
 from durable_streams_client.ai.chats.routes import RouteContext, Routes, find_route
 from durable_streams_client.ai.chats.store import Chat, ChatStore, ChatSummary
@@ -69,7 +70,7 @@ class ChatBackend:
             client: The client for the cluster.
             prefix: A chat's stream is ``tenants/TENANT/PREFIX/CHAT_ID``. Defaults to ``chats`` for ``AiSdkChats``,
                 and to ``sessions`` for ``TanStackChats``, as in TypeScript.
-            ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
+            ttl_s: The time after its last read or append at which a new chat expires, in seconds. None means never.
             limits: The limits of each user, if they differ from the defaults.
             file_origins: The origins of the file URLs that a page may supply, such as ``https://files.example.com``.
                 A framework or the provider downloads these files. By default, a page can supply only ``data:`` URLs.
@@ -141,6 +142,21 @@ class ChatBackend:
             DurableStreamError: The streams could not be listed.
         """
         return await self._store.list_chats(tenant)
+
+    async def set_lifetime(self, chat_id: str, ttl_s: int | None, *, tenant: str) -> None:
+        """Replace the TTL of a chat and its answers, including later ones.
+
+        Args:
+            chat_id: The chat ID.
+            ttl_s: The new TTL in seconds, which counts from this call. None keeps the chat forever.
+            tenant: The owner of the chat.
+
+        Raises:
+            ValueError: The chat ID or the TTL is invalid.
+            StreamNotFoundError: The chat does not exist.
+            DurableStreamError: The change may be incomplete. Repeat the call.
+        """
+        await set_chat_lifetime(self._store.open(tenant, chat_id), ttl_s)
 
     def stream_path(self, chat_id: str, *, tenant: str) -> str:
         """Return the path of a chat's stream, without percent-encoding.

@@ -90,9 +90,9 @@ class Chat:
             expected_stream_id=stream_id,
         )
 
-    async def list_children(self) -> dict[str, ListedStream]:
+    async def list_children(self, *, timeout_s: float) -> dict[str, ListedStream]:
         """Return the streams under the chat by their names."""
-        listing = self._client.list(self._child_prefix, timeout_s=OPTIONAL_TIMEOUT_S)
+        listing = self._client.list(self._child_prefix, timeout_s=timeout_s)
         return {listed.path.removeprefix(self._child_prefix): listed async for listed in listing}
 
     async def retry_write(self, write: Callable[[], Awaitable[object]]) -> None:

@@ -5,6 +5,7 @@
 import { ignoreMissing, RequestError } from "../chats/errors.js";
 import { requireSupportedFormat } from "../chats/format-version.js";
 import { isSame, MAX_CHAT_BYTES } from "../chats/json.js";
+import { alignResponse } from "../chats/lifetime.js";
 import { ChatBusyError } from "../chats/members.js";
 import { childPath, createId } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
@@ -99,6 +100,13 @@ export class ChatLog {
           // The lease starts before the log refers to the response, so that no crash leaves it open forever.
           const initial = [startChunk(messages[messages.length - 1])];
           await this.#store.createChild(this.#chat, id, { ...response, initial, final: endChunks(ERROR_CHUNK) });
+          try {
+            await alignResponse(this.#store, this.#chat, id);
+          } catch (error) {
+            // If this fails too, the lease ends the response.
+            await this.#store.cluster.request("DELETE", childPath(this.#chat, id), { timeoutMs: 0 }).catch(() => {});
+            throw error;
+          }
           return this.#append(record, id);
         });
         if (isStored) return { messages, lease };

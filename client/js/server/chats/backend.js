@@ -4,6 +4,7 @@ import { DEFAULT_LEASE_SECONDS } from "../lease-keeper.js";
 import { NO_STORE, RequestError, toErrorResponse, UNAVAILABLE_TEXT } from "./errors.js";
 import { parseFileOrigins } from "./file-urls.js";
 import { requireJsonContentType, respond } from "./json.js";
+import { setChatLifetime } from "./lifetime.js";
 import { SharedListings } from "./listings.js";
 import { Notification } from "./notification.js";
 import { ShareAuthority } from "./sharing.js";
@@ -76,6 +77,9 @@ const INTERRUPT_TIMEOUT_MS = 5000;
  * @property {(chatId: string, title: string, options: {tenant: string}) => Promise<void>} setTitle Sets the title in the
  *   list of chats, of which 100 characters are kept. Later messages do not change it. An empty title restores the
  *   default, which is the first user message. It throws if the chat does not exist.
+ * @property {(chatId: string, ttlSeconds: number | null, options: {tenant: string}) => Promise<void>} setLifetime
+ *   Replaces the TTL of a chat and its answers, including later ones. It counts from this call, and `null` keeps the
+ *   chat forever. It throws if the chat does not exist. After any other error, repeat the call.
  * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes,
  *   and fails those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
  *   polls and messages get status 503.
@@ -182,6 +186,8 @@ export class ChatBackend {
       listChats: ({ tenant }) => this.#listChats(tenant),
       deleteChat: async (chatId, { tenant }) => store.delete(store.open(tenant, chatId)),
       setTitle: async (chatId, title, { tenant }) => store.setCustomTitle(store.open(tenant, chatId), title),
+      setLifetime: async (chatId, ttlSeconds, { tenant }) =>
+        setChatLifetime(store, store.open(tenant, chatId), ttlSeconds),
       close: ({ timeoutMs = DRAIN_TIMEOUT_MS } = {}) => this.#close(timeoutMs),
     };
     return Object.assign(handler, methods);

@@ -74,7 +74,7 @@ export function toErrorResponse(error, onError) {
   if (isMissing(error) || error.code === "offset_gone") return textResponse("The chat was deleted.", 409);
   if (error.code === "quota_exceeded") return textResponse("The storage quota is exhausted.", 413);
   if (error.status === 413) return textResponse("The message or the chat is too large.", 413);
-  if (!error.isTemporary) throw error;
+  if (!error.isTemporary && error.code !== "outcome_unknown") throw error;
   const headers = { "Retry-After": error.headers.get("retry-after") ?? "1" };
   if (error.status === 429) return textResponse("The server is overloaded, or a rate limit is exceeded.", 429, headers);
   onError(error);

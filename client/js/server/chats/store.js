@@ -20,10 +20,14 @@ import { replaceLoneSurrogates } from "./json.js";
 
 const MAX_CHAT_ID_BYTES = 256;
 const MAX_TITLE_CHARACTERS = 100;
-const MAX_TTL_SECONDS = 315_000_000;
+export const MAX_TTL_SECONDS = 315_000_000;
+/** The longest TTL that the cluster accepts. A Python backend can give it to a chat. */
+const MAX_STREAM_TTL_SECONDS = 10 * 365 * 24 * 3600;
 /** A long poll renews only the chat's own stream while it waits, and that stream must expire first. */
 const CHILD_TTL_MARGIN_SECONDS = 60;
-const MARKER_PREFIX = "share/";
+export const MARKER_PREFIX = "share/";
+/** How long a page's request waits for a change of a TTL, which a cluster below feature level 2 keeps refusing. */
+const TTL_CHANGE_TIMEOUT_MS = 5000;
 
 /**
  * @typedef {object} Chat
@@ -65,10 +69,7 @@ export class ChatStore {
    * @param {number} [ttlSeconds]
    */
   constructor(cluster, prefix, ttlSeconds) {
-    if (
-      ttlSeconds !== undefined &&
-      !(Number.isInteger(ttlSeconds) && ttlSeconds > 0 && ttlSeconds <= MAX_TTL_SECONDS)
-    ) {
+    if (ttlSeconds !== undefined && !isValidTtl(ttlSeconds)) {
       throw new TypeError(`ttlSeconds must be an integer from 1 to ${MAX_TTL_SECONDS}, got ${ttlSeconds}`);
     }
     this.cluster = cluster;
@@ -77,7 +78,7 @@ export class ChatStore {
   }
 
   /**
-   * Return the tail and the TTL of a chat. The TTL differs from the option if that has changed since its creation.
+   * Return the tail and the TTL of a chat. The TTL can differ from the option, which applies only to new chats.
    * @param {Chat} chat
    * @param {AbortSignal} [signal] As for `read`.
    */
@@ -134,14 +135,39 @@ export class ChatStore {
    *   `initial`, and the expiry of its lease appends `final`.
    */
   async createChild(chat, name, { leaseSeconds, initial, final }) {
-    // A response must not expire before its chat.
     const { ttlSeconds } = await this.describe(chat);
     const headers = {
-      ...creationHeaders(ttlSeconds && ttlSeconds + CHILD_TTL_MARGIN_SECONDS),
+      ...creationHeaders(childTtlSeconds(ttlSeconds)),
       "Stream-Lease-Duration": String(leaseSeconds),
       ...(final && { "Stream-Lease-Final-Message": JSON.stringify(final) }),
     };
     await this.cluster.request("PUT", childPath(chat, name), { headers, body: initial && JSON.stringify(initial) });
+  }
+
+  /**
+   * Replace or remove the TTL of one stream.
+   * @param {string} path
+   * @param {number | undefined} ttlSeconds
+   * @param {number} [timeoutMs]
+   */
+  async setTtl(path, ttlSeconds, timeoutMs) {
+    await this.cluster.send("PATCH", path, { headers: { "Stream-TTL": String(ttlSeconds ?? "none") }, timeoutMs });
+  }
+
+  /**
+   * Like `setTtl`, but return false if the cluster cannot change lifetimes yet. No chat has been kept then.
+   * @param {string} path
+   * @param {number | undefined} ttlSeconds
+   */
+  async setTtlIfSupported(path, ttlSeconds) {
+    try {
+      await this.setTtl(path, ttlSeconds, TTL_CHANGE_TIMEOUT_MS);
+      return true;
+    } catch (error) {
+      if (!(error instanceof ClusterError && (error.status === 400 || error.message.includes("feature level"))))
+        throw error;
+      return false;
+    }
   }
 
   /**
@@ -230,10 +256,16 @@ export class ChatStore {
     })).catch(ignoreMissing);
     if (!metadata) throw new RequestError("The chat does not exist. Send a message before you share it.", 404);
     const nonce = metadata.shareNonce;
-    await this.cluster.request("PUT", markerPath(chat, nonce), { headers: { "Stream-Closed": "true" } });
-    const version = await this.#readMarkerVersion(chat, nonce);
-    if (!version) throw new RequestError("Another request has stopped sharing the chat.", 409);
-    return { chat, nonce, version };
+    const path = markerPath(chat, nonce);
+    await this.cluster.request("PUT", path, { headers: { "Stream-Closed": "true" } });
+    try {
+      const head = await this.#head(path, chat.meter);
+      if ("stream-ttl" in head) await this.setTtlIfSupported(path, undefined); // It is the default of a prefix.
+      return { chat, nonce, version: head["stream-metadata-version"] };
+    } catch (error) {
+      ignoreMissing(error);
+      throw new RequestError("Another request has stopped sharing the chat.", 409);
+    }
   }
 
   /**
@@ -403,6 +435,19 @@ export class ChatStore {
     const options = { headers: await meter?.readHeaders(), signal, timeoutMs: signal && Infinity };
     return headStream(this.cluster, path, options);
   }
+}
+
+/** @param {number} ttlSeconds */
+export function isValidTtl(ttlSeconds) {
+  return Number.isInteger(ttlSeconds) && ttlSeconds > 0 && ttlSeconds <= MAX_TTL_SECONDS;
+}
+
+/**
+ * Return the TTL of a stream that must not expire before its chat.
+ * @param {number | undefined} chatTtlSeconds
+ */
+export function childTtlSeconds(chatTtlSeconds) {
+  return chatTtlSeconds ? Math.min(chatTtlSeconds + CHILD_TTL_MARGIN_SECONDS, MAX_STREAM_TTL_SECONDS) : undefined;
 }
 
 /** @param {number | undefined} ttlSeconds */

@@ -71,7 +71,7 @@ export declare class ClusterError extends Error {
     status: number;
     /**
      * The server's error code. It is `unreachable` without a response, `http_error` for a proxy's response, and
-     * `outcome_unknown` for an append that may have been stored and is not safe to repeat.
+     * `outcome_unknown` for a write that may have been stored and is not safe to repeat.
      */
     code: string;
     /** The headers of the response. */
@@ -117,7 +117,7 @@ export declare class Cluster {
      *
      * An append is never stored twice. Unless it has producer headers, has a condition or closes the stream, it is
      * repeated only if nothing was stored, as after a refused connection or the server's own 503. After a lost response or
-     * a proxy's error, it throws with the code `outcome_unknown`.
+     * a proxy's error, it throws with the code `outcome_unknown`. So does a change of a lifetime.
      * @param {string} method
      * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
      * @param {RequestOptions} [options]

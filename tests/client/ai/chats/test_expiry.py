@@ -67,6 +67,28 @@ async def test_polls_do_not_let_chat_outlive_its_answer(is_current: bool) -> Non
         assert texts_of(await chats.messages("c", tenant="t")) == ["a", "first"]
 
 
+async def test_kept_chat_outlives_its_former_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log, "MAX_COPIED_BYTES", 0)
+    async with virtual_time_client() as client, AiSdkChats(client, ttl_s=TTL_S) as chats:
+        await store_first_turn(chats)
+        await chats.set_lifetime("c", None, tenant="t")
+        await post_messages(chats, "c", {"messages": [user("b")]}, answer_with(say("second")), user="t")
+        await asyncio.sleep(LONG_S)
+        assert texts_of(await chats.messages("c", tenant="t")) == ["a", "first", "b", "second"]
+        await chats.set_lifetime("c", TTL_S, tenant="t")
+        await asyncio.sleep(LONG_S)
+        assert await list_paths(client) == []
+
+
+@pytest.mark.parametrize("old_ttl_s", [None, 3600])
+async def test_response_in_flight_renews_shortened_ttl(old_ttl_s: int | None) -> None:
+    async with virtual_time_client() as client, AiSdkChats(client, ttl_s=old_ttl_s) as chats:
+        await post_messages(chats, "c", {"messages": [user("a")]}, answer_with(say("late"), LONG_S), user="t")
+        await chats.set_lifetime("c", 60, tenant="t")
+        await asyncio.sleep(LONG_S + 1)
+        assert texts_of(await chats.messages("c", tenant="t")) == ["a", "late"]
+
+
 async def test_chat_accepts_longest_ttl() -> None:
     async with virtual_time_client() as client, AiSdkChats(client, ttl_s=MAX_TTL_S) as chats:
         assert texts_of([await store_first_turn(chats)]) == ["first"]

@@ -85,6 +85,13 @@ export type ChatMethods = {
         tenant: string;
     }) => Promise<void>;
     /**
+     *   Replaces the TTL of a chat and its answers, including later ones. It counts from this call, and `null` keeps the
+     *   chat forever. It throws if the chat does not exist. After any other error, repeat the call.
+     */
+    setLifetime: (chatId: string, ttlSeconds: number | null, options: {
+        tenant: string;
+    }) => Promise<void>;
+    /**
      * Waits for the answers that this process writes,
      * and fails those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
      * polls and messages get status 503.
@@ -149,6 +156,9 @@ export type RouteTable = {
  * @property {(chatId: string, title: string, options: {tenant: string}) => Promise<void>} setTitle Sets the title in the
  *   list of chats, of which 100 characters are kept. Later messages do not change it. An empty title restores the
  *   default, which is the first user message. It throws if the chat does not exist.
+ * @property {(chatId: string, ttlSeconds: number | null, options: {tenant: string}) => Promise<void>} setLifetime
+ *   Replaces the TTL of a chat and its answers, including later ones. It counts from this call, and `null` keeps the
+ *   chat forever. It throws if the chat does not exist. After any other error, repeat the call.
  * @property {(options?: {timeoutMs?: number}) => Promise<void>} close Waits for the answers that this process writes,
  *   and fails those that are still running after `timeoutMs` (by default 20 seconds). It ends the long polls. Later
  *   polls and messages get status 503.

@@ -2,6 +2,8 @@ import type { ChatSummary } from "../../chat-list.js";
 import type { ListedStream } from "../../connection/listing.js";
 import type { Cluster } from "../cluster.js";
 import type { RequestMeter } from "./user-limits.js";
+export declare const MAX_TTL_SECONDS = 315000000;
+export declare const MARKER_PREFIX = "share/";
 export type Chat = {
     /**
      * The owner.
@@ -75,7 +77,7 @@ export declare class ChatStore {
      */
     constructor(cluster: Cluster, prefix: string, ttlSeconds?: number);
     /**
-     * Return the tail and the TTL of a chat. The TTL differs from the option if that has changed since its creation.
+     * Return the tail and the TTL of a chat. The TTL can differ from the option, which applies only to new chats.
      * @param {Chat} chat
      * @param {AbortSignal} [signal] As for `read`.
      */
@@ -114,6 +116,19 @@ export declare class ChatStore {
         initial?: unknown[];
         final?: unknown[];
     }): Promise<void>;
+    /**
+     * Replace or remove the TTL of one stream.
+     * @param {string} path
+     * @param {number | undefined} ttlSeconds
+     * @param {number} [timeoutMs]
+     */
+    setTtl(path: string, ttlSeconds: number | undefined, timeoutMs?: number): Promise<void>;
+    /**
+     * Like `setTtl`, but return false if the cluster cannot change lifetimes yet. No chat has been kept then.
+     * @param {string} path
+     * @param {number | undefined} ttlSeconds
+     */
+    setTtlIfSupported(path: string, ttlSeconds: number | undefined): Promise<boolean>;
     /**
      * Read one stream page of JSON messages.
      * @param {Chat} chat
@@ -189,6 +204,13 @@ export declare class ChatStore {
      */
     listStreams(prefix: string, headers?: Record<string, string>): Promise<ListedStream[]>;
 }
+/** @param {number} ttlSeconds */
+export declare function isValidTtl(ttlSeconds: number): boolean;
+/**
+ * Return the TTL of a stream that must not expire before its chat.
+ * @param {number | undefined} chatTtlSeconds
+ */
+export declare function childTtlSeconds(chatTtlSeconds: number | undefined): number | undefined;
 /**
  * Return the path of a stream under a chat.
  * @param {Chat} chat
