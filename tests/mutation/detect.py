@@ -13,13 +13,14 @@ from typing import Final, NamedTuple
 
 from tests.mutation.bugs import PATCHES, POWER_LOSS, SOURCE_ROOTS, Detector, plant
 from tests.robustness.power_loss.runner import run_power_loss
-from tests.simulation.knobs import FIRST_BUCKET_SEED, FIRST_PACKING_SEED, is_bucket_seed
+from tests.simulation.knobs import FIRST_BUCKET_SEED, FIRST_LIFETIME_SEED, FIRST_PACKING_SEED, is_bucket_seed
 from tests.simulation.runner import FIRST_SHARDED_SEED
 from tests.support.server_process import ROOT
 
 SEARCHED_TESTS: Final = {
     "cluster": ("raft", "replica", "driver", "membership"),
     "cold_tier": ("cold_tier", "streams", "service"),
+    "lifetimes": ("streams", "service"),
     "node": ("storage", "driver", "replica"),
     "packing": ("streams", "storage"),
     "sharding": ("streams", "routing", "features/subscriptions"),
@@ -28,6 +29,7 @@ SEARCHED_TESTS: Final = {
 FIRST_SEEDS: Final = {
     "cluster": 0,
     "cold_tier": FIRST_BUCKET_SEED,
+    "lifetimes": FIRST_LIFETIME_SEED,
     "packing": FIRST_PACKING_SEED,
     "sharding": FIRST_SHARDED_SEED,
 }
