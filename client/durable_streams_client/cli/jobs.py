@@ -51,11 +51,13 @@ The job is completed if COMMAND succeeds. It is failed if COMMAND fails, or if t
 A job that has ended cannot run again. To cancel a job, use durable-streams close.
 
 This command needs a POSIX system. COMMAND has no terminal, but inherits redirected input and other open
-descriptors. PYTHONUNBUFFERED defaults to 1.
+descriptors; otherwise its input is empty. PYTHONUNBUFFERED defaults to 1. COMMAND continues if the reader of the
+printed output exits.
 
 SIGINT, SIGTERM and SIGHUP are forwarded to the processes of COMMAND. They get SIGTERM if the job is cancelled, or
 2 seconds after COMMAND exits. SIGKILL follows after --grace, or at a second Ctrl-C. After a lost lease or a newer
 attempt, they get SIGTERM and at most 2 seconds. Ctrl-Z suspends them on Linux, and the lease then runs out.
+After a forwarded signal, the exit status reports that signal. Output after a cancellation is discarded.
 """
 _RUN_EPILOG = """\
 examples:
