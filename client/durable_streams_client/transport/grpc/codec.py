@@ -100,13 +100,15 @@ def encode_renew_lease(request: types.RenewLeaseRequest) -> pb.RenewLeaseRequest
 def _encode_set_lifetime(request: types.SetLifetimeRequest) -> pb.SetLifetimeRequest:
     message = pb.SetLifetimeRequest(
         path=request.path,
-        ttl_s=request.ttl_s,
-        expires_at_ms=request.expires_at_ms,
         metadata=request.metadata_json,
         if_match=request.if_match,
         expected_stream_id=request.expected_stream_id,
     )
-    if request.ttl_s is None and request.expires_at_ms is None:
+    if request.ttl_s is not None:
+        message.ttl_s = request.ttl_s
+    elif request.expires_at_ms is not None:
+        message.expires_at_ms = request.expires_at_ms
+    else:
         message.never = True
     return message
 

@@ -15,7 +15,7 @@ export type Grants = {
      */
     create?: Paths;
     /**
-     * The paths that the holder may delete and trim.
+     * The paths that the holder may delete and trim, and whose lifetime it may change.
      */
     delete?: Paths;
     /**
@@ -57,7 +57,7 @@ export type Grants = {
  * @property {Paths} [read] The paths that the holder may read, including live reads.
  * @property {Paths} [append] The paths that the holder may append to and close.
  * @property {Paths} [create] The paths that the holder may create.
- * @property {Paths} [delete] The paths that the holder may delete and trim.
+ * @property {Paths} [delete] The paths that the holder may delete and trim, and whose lifetime it may change.
  * @property {Paths} [list] The prefixes whose streams the holder may list.
  * @property {Paths} [subscribe] The paths that the holder may watch with subscriptions, which also require `read`.
  * @property {Paths} [wake] The paths that the holder may name as the wake stream of a subscription.

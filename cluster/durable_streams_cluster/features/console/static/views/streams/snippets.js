@@ -24,7 +24,8 @@ function quotePython(text) {
   return JSON.stringify(text).replace(/(?! )[\p{C}\p{Z}]/gu, escapeChar);
 }
 
-function curlCommand(operation, { path, contentType, ttlSeconds, expiresAt }) {
+function curlCommand(operation, stream) {
+  const { path, contentType, ttlSeconds, expiresAt } = stream;
   const url = (target, query) => quoteShell(apiUrl(streamPath(target), query));
   const header = (name, value) => `-H ${quoteShell(`${name}: ${value}`)}`;
   const sample = classifyContent(contentType) === "json" ? SAMPLE_JSON : "hello";
@@ -44,7 +45,8 @@ function curlCommand(operation, { path, contentType, ttlSeconds, expiresAt }) {
   return [`curl ${target}`, ...options].join(" \\\n  ");
 }
 
-function pythonStatements(operation, { path, contentType, ttlSeconds, expiresAt }) {
+function pythonStatements(operation, stream) {
+  const { path, contentType, ttlSeconds, expiresAt } = stream;
   const [sample, content, iterator] = {
     json: [SAMPLE_JSON, "json()", "iter_json()"],
     text: ['"hello"', "text()", "iter_text()"],
