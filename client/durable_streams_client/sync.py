@@ -623,31 +623,28 @@ class Stream(_blocking.Stream):
         expected_stream_id: str | None = None,
         timeout_s: float | None = None,
     ) -> str:
-        """Replace the stream's TTL or expiry time, even if the stream is closed. Existing forks keep their own.
+        """Replace the stream's lifetime with exactly one of ``ttl_s``, ``expires_at_ms`` and ``never``.
 
-        Pass exactly one of ``ttl_s``, ``expires_at_ms`` and ``never``. The call needs the ``delete`` scope. The request
-        is never resent after an ambiguous failure, so it cannot undo a later change.
+        The call needs the ``delete`` scope, and is never resent after an ambiguous failure.
 
         Args:
-            ttl_s: Expire the stream this many seconds after this change or its last append or read, whichever is later.
-            expires_at_ms: Expire the stream at this Unix time, in milliseconds.
+            ttl_s: The TTL, which counts from this change.
+            expires_at_ms: The expiry time, in Unix milliseconds.
             never: Remove the lifetime.
-            metadata: Replace the user metadata in the same atomic change. This also needs the ``append`` scope.
-            if_match: Change the stream only if this is the current ``metadata_version``.
-            expected_stream_id: Change the stream only if this is its ``stream_id``, as for ``append``.
+            metadata: Replace the user metadata atomically. This also needs ``append``.
+            if_match: As for ``replace_metadata``.
+            expected_stream_id: As for ``append``.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
-            The metadata version, which changes only if ``metadata`` is passed.
+            The metadata version.
 
         Raises:
-            MetadataVersionMismatchError: The metadata has been replaced, or the stream recreated, since ``if_match``.
-            StreamNotFoundError: The stream does not exist, or has already expired.
-            BadRequestError: The lifetime is out of range, or the server is too old to change it.
-            TypeError, ValueError: The call does not pass exactly one lifetime, or a value is invalid.
-            UnavailableError: The cluster was unreachable or had no leader until the timeout expired. If an upgraded
-                cluster has not reached feature level 2 yet, the call fails at once.
-            OutcomeUnknownError: The request may or may not have taken effect. Call ``head`` to find out.
+            MetadataVersionMismatchError: ``if_match`` is outdated.
+            StreamNotFoundError: The stream does not exist.
+            BadRequestError: The lifetime is invalid, or the server is too old.
+            UnavailableError: The cluster is unreachable, or below feature level 2.
+            OutcomeUnknownError: Call ``head`` to find out.
         """
         return self.loop.run(
             self.inner.set_lifetime(
