@@ -28,7 +28,7 @@ SHORT_S = 1
 """The longest of the lifetimes that end during a run."""
 LONG_S = 86_400
 OVERDUE_S = 20.0
-"""Time within which one leader without faults must delete a stream with a short lifetime, which nobody requests."""
+"""Time within which the expiry scan of one leader without faults must delete a stream with a short lifetime."""
 POLL_INTERVAL_S = 0.25
 UNKNOWN = object()
 """The outcome of a write that may be applied at any later time."""
