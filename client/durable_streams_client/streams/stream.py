@@ -310,7 +310,7 @@ class Stream:
         The call needs the ``delete`` scope, and is never resent after an ambiguous failure.
 
         Args:
-            ttl_s: The TTL, which counts from this change.
+            ttl_s: The TTL, in seconds from this change.
             expires_at_ms: The expiry time, in Unix milliseconds.
             never: Remove the lifetime.
             metadata: Replace the user metadata atomically. This also needs ``append``.
