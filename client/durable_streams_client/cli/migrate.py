@@ -235,8 +235,7 @@ class _StreamCopier:
             if self._source_offset != START:
                 raise  # The target was deleted during the comparison.
             offset = await self._create_target(info)
-        # Only this project's servers report a metadata version, and can change a lifetime.
-        if info.metadata_version:
+        else:
             await self._copy_lifetime(info)
         json_stream = is_json(info.content_type)
         markers = MarkerWriter(self._target, offset)
@@ -259,12 +258,19 @@ class _StreamCopier:
             created = await _create_like(self._target, source)
         except errors.StreamExistsError:  # The other run may have seen another lifetime or other metadata.
             with contextlib.suppress(errors.StreamNotFoundError):
-                return await self._verify_target(source)
+                offset = await self._verify_target(source)
+                await self._copy_lifetime(source)
+                return offset
             raise
-        return await self._verify_target(source) if created.existed else created.next_offset
+        offset = await self._verify_target(source) if created.existed else created.next_offset
+        if (created.ttl_s, created.expires_at_ms) != (source.ttl_s, source.expires_at_ms):
+            await self._copy_lifetime(source)
+        return offset
 
     async def _copy_lifetime(self, source: HeadResult) -> None:
         """Give the target the source's lifetime. It has another after a change, or from a prefix's default TTL."""
+        if not source.metadata_version:  # Only this project's servers report one, and can change a lifetime.
+            return
         target = await self._target.head()
         if (target.ttl_s, target.expires_at_ms) == (source.ttl_s, source.expires_at_ms):
             return
