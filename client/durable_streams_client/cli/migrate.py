@@ -53,7 +53,8 @@ _REST_OF_CHARACTER = re.compile(rb".[\x80-\xbf]{0,3}", re.DOTALL)
 _DESCRIPTION = """\
 Copy streams from another Durable Streams server, with their content type, expiry and closed state.
 Yjs documents are copied too, if --target is a URL.
-Run the command again to resume, or to copy new data. It never overwrites or duplicates data.
+Run the command again to resume, or to copy new data. It never overwrites or duplicates messages, but
+it copies a changed lifetime.
 Offsets change. For each stream, the command prints the source's tail offset and the offset that replaces it.
 """
 _EXAMPLES = """\
@@ -274,12 +275,19 @@ class _StreamCopier:
         target = await self._target.head()
         if (target.ttl_s, target.expires_at_ms) == (source.ttl_s, source.expires_at_ms):
             return
+        is_kept = source.ttl_s is None and source.expires_at_ms is None
+        if not is_kept and target.metadata != source.metadata:
+            raise ValueError(
+                "the target stream has another lifetime and other metadata, so someone may have kept it; "
+                "to continue, give it the source's lifetime with durable-streams expire"
+            )
         try:
             await self._target.set_lifetime(
                 ttl_s=source.ttl_s,
                 expires_at_ms=source.expires_at_ms,
-                never=source.ttl_s is None and source.expires_at_ms is None,
+                never=is_kept,
                 metadata=source.metadata_json.encode(),  # It may record the reason for the change.
+                if_match=target.metadata_version,
                 expected_stream_id=target.stream_id,
             )
         except errors.DurableStreamError as error:

@@ -68,13 +68,26 @@ def test_each_migration_copies_current_lifetime(
 ) -> None:
     stream = source.stream(uuid4().hex)
     stream.create(ttl_s=600, body=b"data", closed=True)
-    for number, lifetime in enumerate(LIFETIMES):
-        stream.set_lifetime(**lifetime, metadata={"change": number})
+    for lifetime in [*LIFETIMES, {"ttl_s": 60}, {"never": True, "metadata": {"kept": True}}]:
+        stream.set_lifetime(**lifetime)
         assert main(["migrate", source_server.stream(""), stream.path, "--target", target], {}) == 0
         copy = client.stream(stream.path)
         assert get_lifetime(copy) == get_lifetime(stream)
-        assert copy.head().metadata == {"change": number}
+        assert copy.head().metadata == stream.head().metadata
         assert copy.read_all().data == b"data"
+
+
+def test_migration_does_not_expire_copy_that_was_kept(
+    source_server: Server, source: sync.Client, client: sync.Client, target: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    path = uuid4().hex
+    source.stream(path).create(ttl_s=600)
+    command = ["migrate", source_server.stream(""), path, "--target", target]
+    assert main(command, {}) == 0
+    client.stream(path).set_lifetime(never=True, metadata={"kept": True})
+    assert main(command, {}) == 1
+    assert "may have kept it" in capsys.readouterr().err
+    assert get_lifetime(client.stream(path)) == (None, None)
 
 
 def test_default_ttl_of_target_does_not_expire_kept_stream(
