@@ -35,6 +35,7 @@ ADDED_AT_LEVEL: Final[Mapping[str, int]] = {
 RECORD_TYPES: Final = (inspect.StructType, inspect.DataclassType, inspect.NamedTupleType)
 """The kinds of types that have named fields."""
 
+_FIELD_NAME = re.compile(r"_?[A-Z]\w*\.[a-z_]\w*")
 _UNKNOWN_ELEMENT = re.compile(r"Object contains unknown field|Expected `array` of at most|Invalid (enum )?value")
 _WRONG_TUPLE_LENGTH = re.compile(r"Expected `array` of length (?:\d+ to )?(?P<expected>\d+), got (?P<actual>\d+)")
 
@@ -168,7 +169,7 @@ def _omit_from_array(items: list[object], fields: tuple[_Field, ...]) -> list[ob
 
 
 def _make_encoder(encode: Callable[[object], bytes]) -> Callable[[object], bytes]:
-    if not any("." in name for name in ADDED_AT_LEVEL):  # A new class has no fields to omit.
+    if not any(map(_FIELD_NAME.fullmatch, ADDED_AT_LEVEL)):  # Omitting fields adds about 7% to the cost of an append.
         return encode
     return lambda value: encode(omit_unused_fields(value))
 

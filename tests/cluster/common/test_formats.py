@@ -88,6 +88,14 @@ def test_value_has_encoding_of_lowest_level_that_it_needs(value: Any, encoded: o
     assert level == 1 or find_addition(value, level - 1) is not None
 
 
+@pytest.mark.parametrize(
+    ("name", "is_field"), [("Row.second", True), ("_Row.x", True), ("Row", False), ("Color.NEW", False), ("a.b", False)]
+)
+def test_only_added_field_slows_encoders(monkeypatch: pytest.MonkeyPatch, name: str, is_field: bool) -> None:
+    monkeypatch.setattr(formats, "ADDED_AT_LEVEL", {name: 2})
+    assert (formats._make_encoder(msgspec.msgpack.encode) is not msgspec.msgpack.encode) == is_field
+
+
 def test_distinguishes_newer_record_from_malformed_one() -> None:
     with pytest.raises(UnknownFormat, match=r"the record has the format of a newer version .*`later`.*upgrade"):
         decode_json(b'{"rows": {}, "later": 1}', Document, "the record")
