@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -271,9 +271,12 @@ def test_cancellation_loop_ends_and_stores_nothing_twice(
 
     async def main() -> asyncio.Task[None]:
         # The client stays open during the loop, because closing it would end its writes.
-        async with Client(target, timeout_s=LONG_TIMEOUT_S) as client:
-            task = await start_work(work, Program(target, client, name), loop_iterations)
-            await cancel_until_no_task_is_left()
+        client = Client(target, timeout_s=LONG_TIMEOUT_S)
+        task = await start_work(work, Program(target, client, name), loop_iterations)
+        await cancel_until_no_task_is_left()
+        # Only the close can report the records that an abandoned producer has lost.
+        with suppress(OutcomeUnknownError) if scenario == "abandoned-producer" else nullcontext():
+            await client.aclose()
         return task
 
     task = asyncio.run(main())

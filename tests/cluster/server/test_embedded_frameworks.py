@@ -52,7 +52,7 @@ class HostApp:
 def _rewrite_scope(app: App, root_path: str, *, rewritten: bool) -> App:
     async def wrapped(scope: Any, receive: Any, send: Any) -> None:
         if rewritten:
-            scope.pop("raw_path", None)
+            scope = {name: value for name, value in scope.items() if name != "raw_path"}  # uvicorn logs the original.
         if root_path:
             # FastAPI's ``root_path`` argument does the same, regardless of the request path.
             scope["root_path"] = root_path
