@@ -249,6 +249,7 @@ for (const [name, frontend] of Object.entries(FRONTENDS)) {
     async function finish(chunks) {
       endModelCall(chunks);
       await sent.text();
+      await new Promise(setImmediate); // A model call that ends during the shutdown would count as interrupted.
       await app.handler.close();
     }
     return { app, responseId, finish };
