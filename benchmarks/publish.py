@@ -53,6 +53,7 @@ def _peer_rows(title: str, figure: str, ratio: str) -> str:
 
 PASSAGES = {
     "README.md": (
+        "three nodes sustain {helper-cluster/chats} chats on those cores, against {redis/chats} for Redis",
         "one node needs {helper/cpu_ratio} times its server CPU time per token,",
         "and three nodes {helper-cluster/cpu_ratio} times",
     ),

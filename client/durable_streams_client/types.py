@@ -593,6 +593,7 @@ class LinkedStream:
     """A stream that belongs to a subscription."""
 
     path: str
+    """The stream's path."""
     explicit: bool
     """Whether it was linked by path and not only matched by the pattern."""
     offset: Offset
@@ -618,6 +619,7 @@ class Backlog:
     streams: int
     """The number of streams that have unacknowledged data."""
     size_bytes: int
+    """The size of that data."""
     truncated: bool
     """Whether these are lower bounds, because there were too many streams or a shard has not reported its own."""
 

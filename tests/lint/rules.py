@@ -6,6 +6,7 @@ every rule over every tracked file. The import contracts are in ``pyproject.toml
 
 import ast
 import copy
+import posixpath
 import re
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
@@ -275,6 +276,24 @@ def cited_docs_exist(source: Source) -> Iterator[Finding]:
             yield source.text.count("\n", 0, citation.start()) + 1, f"{citation[0]} does not exist"
 
 
+@cache
+def _linked_pages() -> frozenset[str]:
+    return frozenset(
+        path
+        for page in sources()
+        if page.path.startswith("docs/")
+        for link in re.findall(r"\]\(([\w./-]+\.md)", page.text)
+        if (path := posixpath.normpath(posixpath.join(posixpath.dirname(page.path), link))) != page.path
+    )
+
+
+def pages_are_linked(source: Source) -> Iterator[Finding]:
+    """Link each page under docs/ from another page, so that readers find it without the navigation."""
+    is_page = source.path.startswith("docs/") and source.path.endswith(".md")
+    if is_page and source.path not in {"docs/index.md", *_linked_pages()}:
+        yield 1, "no other page links to this one"
+
+
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -415,6 +434,7 @@ RULES: tuple[Rule, ...] = (
     no_registry_hosts,
     mocked_timers_have_no_connections,
     cited_docs_exist,
+    pages_are_linked,
     nested_coroutines_are_used,
     coroutines_are_not_wrapped,
     server_has_no_finalizers,

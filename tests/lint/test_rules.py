@@ -59,6 +59,7 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (rules.no_registry_hosts, "README.md", "https://pypi." + "org/project/x"),
     (rules.mocked_timers_have_no_connections, "tests/client/js/a.test.mjs", "t.mock.timers.enable();"),
     (rules.mocked_timers_have_no_connections, JS_UNIT_TEST, 'import net from "node:net";\nmock.timers.enable();'),
+    (rules.pages_are_linked, "docs/" + "guides/unlinked.md", "# Title"),
     (rules.cited_docs_exist, RAFT, "# See docs/" + "design/missing.md."),
     (rules.cited_docs_exist, "helm/a.yaml", "runbook: docs/design/time.md" + "#missing"),
     (rules.nested_coroutines_are_used, TEST, NESTED),

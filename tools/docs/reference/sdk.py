@@ -32,7 +32,7 @@ PAGES: Mapping[str, Mapping[str, Sequence[str]]] = {
         ]
     },
     "ai": {"api": [f"{_SDK}.ai"]},
-    "asyncio": {"api": [_SDK]},
+    "asyncio": {"api": [_SDK, *(f"{_SDK}.types.{name}" for name in ("Backlog", "LinkedStream", "PendingStream"))]},
     "embedded": {"api": [f"{_EMBEDDED}.EmbeddedNode"]},
     "errors": {"api": [f"{_SDK}.errors"]},
     "integrations": {
