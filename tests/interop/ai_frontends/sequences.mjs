@@ -28,6 +28,7 @@ const OTHER_ACTIONS = ["queue", "stop", "approve", "reload", "early", "early", "
 const ACTIONS = [...Array(5).fill("send"), ...OTHER_ACTIONS, ...CHANGES];
 const ANSWER_ERROR = /provider has failed|was interrupted/;
 const UNSENT_ERROR = /Your message was not sent/;
+const LEFT_CHAT_ERROR = /not sent, because you had left the chat/;
 const BEHAVIORS = ["text", "text", "reasoning", "client_tool", "client_approval", "failure", "blank"];
 /** The ways in which a request can fail. After "lost reply", the backend has stored the request. */
 const FAULTS = ["network", "overload", "lost reply"];
@@ -267,6 +268,8 @@ class Tab {
   failsLoad = false;
   /** Whether a request waits in `onResponse`, after it has collected its messages, until the history is shown. */
   waitsInOnResponse = false;
+  /** The question that the user has asked before the first load, until the tab posts a request. */
+  earlyQuestion;
   /** The questions that the backend has refused because of another user's answer. */
   refused = new Set();
   /** The questions that this tab's user has asked to answer again. */
@@ -356,6 +359,11 @@ class Tab {
       await connection.send(messages, data, signal, run);
       const { id, role } = messages.at(-1);
       if (role === "user" && this.#hasUnsent) this.#unsentIds.add(id);
+      // A closed tab withholds its early question. `assertRecoverable` then checks that it is never stored.
+      if (this.#isClosed && this.earlyQuestion && LEFT_CHAT_ERROR.test(connection.currentError({})?.message)) {
+        count("early question of a closed tab");
+        this.chat.accepted.delete(this.earlyQuestion);
+      }
     };
     return { ...connection, send };
   }
@@ -431,6 +439,7 @@ class Tab {
       const isDeliberate = chat.senders.get(question) === this || this.#reloaded.has(question);
       if (!isDeliberate) chat.errors.push(`an idle user has sent "${question}" again`);
     }
+    this.earlyQuestion = undefined;
     this.fault = undefined;
     if (fault) count(fault);
     if (fault === "network") throw new TypeError("fetch failed");
@@ -683,10 +692,11 @@ async function failAndRetry(tab, action, text, pick) {
   tab.reload().catch((error) => tab.chat.errors.push(error.message));
 }
 
-/** Send a question from a page that has not loaded its history. The backend must accept it. */
+/** Send a question from a page that has not loaded its history. It must be stored unless the page closes first. */
 async function sendEarly(tab, moment, text) {
   const { chat, client } = tab;
   count(`question ${moment}`);
+  tab.earlyQuestion = text;
   tab.failsLoad = moment === "after failed load";
   tab.waitsInOnResponse = moment === "during onResponse";
   if (moment !== "before load") client.subscribe();
