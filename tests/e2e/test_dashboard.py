@@ -12,7 +12,6 @@ import subprocess
 import threading
 import time
 import urllib.parse
-import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -28,6 +27,7 @@ from tests.helm.rendering import CHART
 from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, free_ports, running, wait_until
+from tests.support.urls import open_url
 
 pytestmark = pytest.mark.nightly(part="monitoring")
 
@@ -57,7 +57,7 @@ class Prometheus:
 
     def _get(self, path: str, **parameters: str) -> Any:
         query = urllib.parse.urlencode(parameters)
-        with urllib.request.urlopen(f"{self._url}/api/v1/{path}?{query}", timeout=20) as response:
+        with open_url(f"{self._url}/api/v1/{path}?{query}", timeout=20) as response:
             return json.load(response)["data"]
 
     def query(self, expression: str) -> list[Any]:
@@ -103,7 +103,7 @@ def under_load(cluster: LocalCluster, gateway: GatewayServer) -> Iterator[None]:
             for count in range(200):
                 stream.append(b"x" * 100)
                 if not count % 20:
-                    with urllib.request.urlopen(gateway.stream(name), timeout=20) as response:
+                    with open_url(gateway.stream(name), timeout=20) as response:
                         response.read()
                 if stopped.wait(0.05):
                     break
@@ -111,7 +111,7 @@ def under_load(cluster: LocalCluster, gateway: GatewayServer) -> Iterator[None]:
 
     def follow(name: str) -> None:
         wait_until(lambda: _exists(gateway.stream(name)), "the stream was not created")
-        with urllib.request.urlopen(f"{gateway.stream(name)}?offset=-1&live=sse", timeout=90) as response:
+        with open_url(f"{gateway.stream(name)}?offset=-1&live=sse", timeout=90) as response:
             while response.readline():
                 pass
 
@@ -134,7 +134,7 @@ def under_load(cluster: LocalCluster, gateway: GatewayServer) -> Iterator[None]:
 
 
 def _exists(url: str) -> bool:
-    with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=20):
+    with contextlib.suppress(OSError), open_url(url, timeout=20):
         return True
     return False
 
@@ -244,7 +244,7 @@ def test_metrics_pass_promtool_lint(tmp_path: Path, role: str) -> None:
         gateway = GatewayServer(tmp_path / "gateway", cluster.targets)
         stack.enter_context(running(gateway))
         url = gateway.ops_url if role == "gateway" else f"http://{LOOPBACK}:{cluster.base_port + 3}"
-        with urllib.request.urlopen(f"{url}/metrics", timeout=20) as response:
+        with open_url(f"{url}/metrics", timeout=20) as response:
             text = response.read()
     result = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, check=False)
     assert (result.returncode, (result.stdout + result.stderr).decode()) == (0, "")

@@ -8,13 +8,13 @@ import signal
 import ssl
 import sys
 import tempfile
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
 from durable_streams_cluster.config.host import shard_ports
 from durable_streams_proto.slots import SlotMap
 from tests.support.server_process import LOOPBACK, Process, Server, free_ports, reserve_port, running, wait_until
+from tests.support.urls import open_url
 
 PORT_STRIDE = 10
 PORTS_PER_NODE = 4
@@ -108,7 +108,7 @@ class LocalCluster(Server):
         """Return the response of a process's ops listener. Raises OSError."""
         scheme, context = ("http", None) if self.ca is None else ("https", ssl.create_default_context(cafile=self.ca))
         url = f"{scheme}://{self.address(name, 'ops', shard)}{path}"
-        with urllib.request.urlopen(url, timeout=10, context=context) as response:
+        with open_url(url, timeout=10, context=context) as response:
             return str(response.read(), "utf-8")
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import http.client
 import logging
+import urllib.error
 import urllib.request
 from functools import partial
 from pathlib import Path
@@ -132,6 +133,9 @@ def _fetch(url: str, clock: Clock) -> bytes:
                 if clock.monotonic_ms() > deadline_ms:  # Free the thread; the socket timeout is for one read.
                     raise TimeoutError(f"{url} did not send its keys within {JWKS_FETCH_TIMEOUT_S:g} s")
             return body
+    except urllib.error.HTTPError as error:
+        error.close()  # It holds the connection.
+        raise
     except http.client.HTTPException as error:
         raise OSError(f"invalid or incomplete HTTP response from {url}: {type(error).__name__}") from error
 

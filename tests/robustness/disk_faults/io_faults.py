@@ -4,7 +4,6 @@ import asyncio
 import errno
 import fnmatch
 import re
-import urllib.request
 from collections import Counter
 from pathlib import Path
 from typing import Final
@@ -12,6 +11,7 @@ from typing import Final
 from tests.robustness.disk_faults.harness import UNLIMITED, FaultHarness, FaultServer, ViolationError
 from tests.robustness.power_loss.shim import ALL_CALLS, CallKind, Rule
 from tests.support.server_process import Server
+from tests.support.urls import open_url
 
 EXITED = (
     "exit 1; names the file or call and the next step; no response to in-flight requests; no acknowledged write lost"
@@ -140,7 +140,7 @@ async def _check_responsive(server: Server, harness: FaultHarness, first_op: int
 
 
 def _fetch_metrics(server: Server) -> str:
-    with urllib.request.urlopen(server.ops_url + "/metrics", timeout=20) as response:
+    with open_url(server.ops_url + "/metrics", timeout=20) as response:
         return str(response.read().decode())
 
 
