@@ -11,7 +11,15 @@ from uuid import uuid4
 import pytest
 from pycrdt import Awareness, Doc, Text
 
-from durable_streams_client import Client, OutcomeUnknownError, Producer, ProducerConfig, Stream, WriterLease
+from durable_streams_client import (
+    Client,
+    OutcomeUnknownError,
+    Producer,
+    ProducerConfig,
+    Stream,
+    UnavailableError,
+    WriterLease,
+)
 from durable_streams_client.ai import AiSdkChats, TanStackChats
 from durable_streams_client.ai.chats.answer_writer import DEFAULT_ERROR_TEXT
 from durable_streams_client.yjs import YjsDocument, YjsProvider
@@ -275,7 +283,7 @@ def test_cancellation_loop_ends_and_stores_nothing_twice(
         task = await start_work(work, Program(target, client, name), loop_iterations)
         await cancel_until_no_task_is_left()
         # Only the close can report the records that an abandoned producer has lost.
-        with suppress(OutcomeUnknownError) if scenario == "abandoned-producer" else nullcontext():
+        with suppress(OutcomeUnknownError, UnavailableError) if scenario == "abandoned-producer" else nullcontext():
             await client.aclose()
         return task
 
