@@ -97,6 +97,7 @@ def test_program(program: str, appends: int, node: RunningNode, stream: sync.Str
     command = [sys.executable, str(HERE / "programs.py"), name, node.target, node.url, stream.path, *arguments]
     process = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert process.returncode == 0, process.stderr
-    # gevent itself makes ``threading`` report a KeyError when a thread from before the patch ends.
-    assert not re.search("Exception ignored (?!in thread started by)", process.stderr), process.stderr
+    # With any thread from before the patch, gevent itself reports errors when the thread ends, and after a fork.
+    ignored = r"Exception ignored (?!in thread started by|in atfork callback .*gevent\.threading)"
+    assert not re.search(ignored, process.stderr), process.stderr
     assert sorted(stream.read_all().json()) == list(range(appends))
