@@ -25,6 +25,6 @@ function shareNames(source) {
 console.log("ready for blocks");
 for await (const path of createInterface({ input: process.stdin })) {
   appendFileSync(path, shareNames(readFileSync(path, "utf8")));
-  // Not awaited, because a block that follows a stream never ends.
-  import(path).then(() => writeFileSync(`${path}.done`, ""));
+  // Not awaited, because a block that follows a stream never ends. The delay lets an unhandled rejection come first.
+  import(path).then(() => setImmediate(() => writeFileSync(`${path}.done`, "")));
 }
