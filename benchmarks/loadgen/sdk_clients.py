@@ -191,7 +191,8 @@ class JetStreamClient(MessageClient):
             await subscription.unsubscribe()
 
     async def create_queue(self) -> None:
-        await self._context.add_consumer(self._prefix, durable_name=QUEUE, ack_policy="explicit")
+        # A fetch of more than the default of 1,000 unacknowledged messages would wait for its timeout.
+        await self._context.add_consumer(self._prefix, durable_name=QUEUE, ack_policy="explicit", max_ack_pending=-1)
 
     async def drain_queue(self, on_message: OnMessage, concurrency: int) -> None:
         async def process(messages: list[Any]) -> None:
