@@ -12,6 +12,7 @@ import pytest
 from tests.e2e.console.harness import Console, Deployment, expect
 from tests.e2e.console.streams import create_stream, list_link, stream_link
 from tests.e2e.console.test_subscriptions import subscribe
+from tests.e2e.console.test_viewer import Stream, Viewer
 
 if TYPE_CHECKING:
     from playwright.sync_api import Route
@@ -90,6 +91,31 @@ def test_stream_state_is_unknown_while_the_node_hangs(
         expect(page.get_by_text("Not updated since")).to_contain_text("The server does not respond.")
         expect(state).to_have_text("Unknown")
     expect(state).to_have_text("Open")
+
+
+def test_viewer_is_not_live_while_the_node_hangs(console, empty_deployment):
+    stream = Stream(empty_deployment.http, "job")
+    viewer = Viewer(console.open(empty_deployment, stream.route))
+    expect(viewer.status).to_have_text("Live")
+    with frozen(empty_deployment):
+        expect(viewer.page.get_by_text("Not updated since")).to_be_visible()
+        assert viewer.status.text_content() == "Reconnecting"
+    expect(viewer.status).to_have_text("Live")
+    stream.append_json([1])
+    expect(viewer.rows).to_have_text(["1"])
+
+
+def test_node_without_majority_is_not_reported_as_silent(console, open_deployment, prefix):
+    stream = Stream(open_deployment.http, f"{prefix}job")
+    viewer = Viewer(console.open(open_deployment, stream.route))
+    expect(viewer.status).to_have_text("Live")
+    notice = viewer.page.get_by_text("Not updated since")
+    with open_deployment.killed("n2"), open_deployment.killed("n3"):
+        expect(notice).to_be_visible()
+        assert "lack a majority" in notice.text_content()
+        assert viewer.status.text_content() == "Reconnecting"
+    expect(notice).to_be_hidden()
+    expect(viewer.status).to_have_text("Live")
 
 
 def test_subscription_status_does_not_outlive_its_source(

@@ -35,6 +35,12 @@ def select_response(viewer: Viewer) -> Locator:
     return viewer.root.get_by_role("region", name="Response")
 
 
+def expect_parts(response: Locator, parts: list[tuple[str, str]]) -> None:
+    """Wait until the view shows exactly these labels and texts."""
+    expect(response.locator("p")).to_have_text([text for _, text in parts])
+    expect(response.locator("small")).to_have_text([label for label, _ in parts])
+
+
 def test_shows_whole_text_after_pause_and_follows_it(
     console: Console, open_deployment: Deployment, prefix: str
 ) -> None:
@@ -109,3 +115,59 @@ def test_has_tab_after_large_tool_output(
         append_chunks(stream, chunks)
         response = select_response(Viewer(console.open(open_deployment, stream.route)))
         expect(response.locator("p")).to_have_text("Answer")
+
+
+@pytest.mark.parametrize("content_type", CONTENT_TYPES)
+def test_has_tab_however_many_chunks_follow_the_text(console, open_deployment, prefix, content_type):
+    stream = Stream(open_deployment.http, f"{prefix}data", content_type)
+    data = [{"type": "data-progress", "data": 1}] * 12_000
+    append_chunks(stream, [*data[:400], delta("Answer")])
+    append_chunks(stream, data[:400], 1)
+    append_chunks(stream, data, 1000)
+    append_chunks(stream, data[:301], 1)
+    expect_parts(select_response(Viewer(console.open(open_deployment, stream.route))), [("Text", "Answer")])
+
+
+def test_keeps_digits_of_tool_input(console, open_deployment, prefix):
+    stream = Stream(open_deployment.http, f"{prefix}numbers")
+    inputs = ['{"id":1234567890123456789}', "[0.12345678901234567890,1]", "[1e400]"]
+    for number, text in enumerate(inputs):
+        stream.append(f'{{"type":"tool-input-available","toolCallId":"{number}","input":{text}}}')
+    response = select_response(Viewer(console.open(open_deployment, stream.route)))
+    expect_parts(response, [("Tool input", text) for text in inputs])
+
+
+def test_orders_parts_of_chat_completions(console, open_deployment, prefix):
+    stream = Stream(open_deployment.http, f"{prefix}completions")
+    thinking = {"type": "thinking", "thinking": [{"type": "text", "text": "Hmm"}]}
+    deltas = [
+        {"content": [thinking, {"type": "text", "text": "Let "}, None, {"type": "image_url"}]},
+        {"content": "me look."},
+        {"tool_calls": [{"index": 0, "id": "a", "function": {"name": "search", "arguments": "[1"}}]},
+        {"tool_calls": [{"index": 0, "function": {"arguments": "]"}}]},
+        {"tool_calls": [{"index": 0, "id": "b", "function": {"name": "search", "arguments": "[2]"}}]},
+        {"content": [{"type": "text", "text": "Done."}, {"type": "refusal", "refusal": "No"}]},
+    ]
+    stream.append_json({"id": "c", "choices": [{"index": 0, "delta": fields}]} for fields in deltas)
+    response = select_response(Viewer(console.open(open_deployment, stream.route)))
+    calls = [("Tool input", "[1]"), ("Tool input", "[2]")]
+    expect_parts(
+        response, [("Reasoning", "Hmm"), ("Text", "Let me look."), *calls, ("Text", "Done."), ("Refusal", "No")]
+    )
+
+
+def test_snapshot_replaces_messages_of_ag_ui(console, open_deployment, prefix):
+    stream = Stream(open_deployment.http, f"{prefix}agent")
+    run = [{"type": "RUN_STARTED"}, {"type": "TEXT_MESSAGE_CONTENT", "messageId": "m", "delta": "Draft"}]
+    stream.append_json([*run, {"type": "RUN_FINISHED"}, *run])
+    response = select_response(Viewer(console.open(open_deployment, stream.route)))
+    expect_parts(response, [("Text", "Draft"), ("Text", "Draft")])
+    messages = [
+        {"id": "q", "role": "user", "content": [{"type": "text", "text": "Question"}]},
+        {"id": "r", "role": "reasoning", "content": "Hmm"},
+        {"id": "a", "role": "assistant", "toolCalls": [{"id": "call", "function": {"arguments": "{}"}}]},
+        {"id": "t", "role": "tool", "toolCallId": "call", "content": "Found"},
+        {"id": "m", "role": "assistant", "content": "Final"},
+    ]
+    stream.append_json([{"type": "MESSAGES_SNAPSHOT", "messages": messages}, run[1] | {"delta": " text"}])
+    expect_parts(response, [("Text", "Question"), ("Reasoning", "Hmm"), ("Tool input", "{}"), ("Text", "Final text")])

@@ -55,3 +55,15 @@ def test_keeps_type_until_user_selects_another(console: Console, open_deployment
     expect(viewer.root.locator("option:checked")).to_have_text("user")
     viewer.root.get_by_label("Type").select_option("message")
     expect(viewer.table_rows).to_have_text(["1Hello"])
+
+
+@pytest.mark.parametrize(("before", "after"), [(0, 400), (20, 0)])
+def test_has_tab_among_control_messages(console, open_deployment, prefix, before, after):
+    stream = Stream(open_deployment.http, f"{prefix}controls")
+    control = {"headers": {"control": "up-to-date"}}
+    stream.append_json([*[control] * before, change("insert", "ada", {"age": 36})])
+    for _ in range(after):
+        stream.append_json([control])
+    viewer = Viewer(console.open(open_deployment, stream.route))
+    viewer.select_view("Table")
+    expect(viewer.table_rows).to_have_text(["ada36"])

@@ -141,6 +141,11 @@ export function sleep(delayMs, signal) {
 async function readError(response) {
   const { status, headers } = response;
   const body = await response.json().catch(() => null); // A HEAD response or a reverse proxy's page has no JSON.
-  const { code = "http_error", message = `The server responded with status ${status}.`, field } = body?.error ?? {};
+  const { code = "http_error", message = describeStatus(status), field } = body?.error ?? {};
   return new ApiError({ status, code, message, field, headers });
+}
+
+function describeStatus(status) {
+  const text = `The server responded with status ${status}.`;
+  return status === 503 ? `${text} It may be stopping, or the cluster may lack a majority.` : text;
 }

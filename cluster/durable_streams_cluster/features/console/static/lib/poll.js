@@ -1,9 +1,11 @@
 /** Periodic refresh of data that the server does not push. */
 
-import { ApiError, sleep } from "./api.js";
+import { ApiError, request, sleep } from "./api.js";
 
 /** The shortest pause between two updates, however often the data changes. */
 const MIN_INTERVAL_MS = 300;
+/** After this time, a request that needs no quorum finds out whether the server itself responds. */
+const PROBE_MS = 5000;
 /** After this time, an update is reported as failed. It continues, because the server may only be slow. */
 const OVERDUE_MS = 10_000;
 /** After this time, an update is aborted, because its connection may be dead. */
@@ -37,13 +39,22 @@ async function runUpdate(update, pollSignal, onError) {
     if (!signal.aborted) onError(error);
   }
 
-  const overdue = new ApiError({ status: 0, code: "unreachable", message: "The server does not respond." });
-  const timer = setTimeout(() => report(overdue), OVERDUE_MS);
+  let overdue = new ApiError({ status: 0, code: "unreachable", message: "The server does not respond." });
+
+  async function probe() {
+    await request("v1/whoami", { signal });
+    const message = "The server responds, but this request is still waiting. The cluster may lack a majority.";
+    overdue = new ApiError({ status: 503, code: "unavailable", message });
+  }
+
+  const probeTimer = setTimeout(() => probe().catch(() => {}), PROBE_MS);
+  const overdueTimer = setTimeout(() => report(overdue), OVERDUE_MS);
   try {
     await update(signal);
   } catch (error) {
     report(error);
   } finally {
-    clearTimeout(timer);
+    clearTimeout(probeTimer);
+    clearTimeout(overdueTimer);
   }
 }

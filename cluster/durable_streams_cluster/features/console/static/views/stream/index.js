@@ -15,7 +15,7 @@ import { addShortcut } from "../../lib/shortcuts.js";
 import { openCreateDialog } from "../streams/create.js";
 import { folderBreadcrumbs, stateBadges } from "../streams/labels.js";
 import { describeStream } from "../streams/operations.js";
-import { createViewer } from "../viewer/viewer.js";
+import { Viewer } from "../viewer/viewer.js";
 import { ACTIONS } from "./actions.js";
 import { detailsPanel, region } from "./details.js";
 import { fetchAncestors } from "./lineage.js";
@@ -82,15 +82,20 @@ export async function render({ root, path, signal }) {
   }
 
   function onError(error) {
-    if (!signal.aborted) notice.show(error);
+    if (signal.aborted) return;
+    notice.show(error);
+    if (error.isTransient) viewer?.reconnect();
   }
 
   for (const action of ACTIONS.filter(isAvailable)) {
     if (action.keys) addShortcut({ keys: action.keys, description: action.label, run: () => run(action), signal });
   }
-  const messages = session.can("read", path)
-    ? createViewer({ path, contentType, onDeleted: () => reload().catch(onError), signal })
-    : card({}, emptyState({ icon: "lock", title: "Messages are hidden", message: "Your token may not read them." }));
+  const viewer = session.can("read", path)
+    ? new Viewer({ path, contentType, onDeleted: () => reload().catch(onError), signal })
+    : null;
+  const messages =
+    viewer?.element ??
+    card({}, emptyState({ icon: "lock", title: "Messages are hidden", message: "Your token may not read them." }));
   update();
   root.append(header.element, notice.element, h("div", { class: "stream-body" }, messages, details.element));
   poll(reload, { intervalMs: REFRESH_INTERVAL_MS, signal, onError });

@@ -1,4 +1,4 @@
-/** JSON as text. The viewer does not parse messages, because that would round large numbers and drop duplicate keys. */
+/** JSON as text. `JSON.parse` would round large numbers and drop duplicate keys. */
 
 const [QUOTE, BACKSLASH, COMMA, OPEN_ARRAY, CLOSE_ARRAY, OPEN_OBJECT, CLOSE_OBJECT] = new TextEncoder().encode(
   '"\\,[]{}',
@@ -6,6 +6,16 @@ const [QUOTE, BACKSLASH, COMMA, OPEN_ARRAY, CLOSE_ARRAY, OPEN_OBJECT, CLOSE_OBJE
 /** The closing quote is optional, because the text may be cut off. */
 const TOKEN = /("(?:[^"\\]|\\.)*"?)(\s*:)?|(-?\d[\d.eE+-]*)|(true|false|null)|[{}[\],]|[^"\d{}[\],tfn-]+|[\s\S]/g;
 const MAX_INDENT_LEVELS = 32;
+/** A number that a double may not hold, because it has many digits or a large exponent. */
+const INEXACT_NUMBER = /[:,[]\s*-?([\d.]{16}|[\d.]+[eE][+-]?\d{3})/;
+
+/** Parse JSON so that `JSON.stringify` restores the digits of each number, in browsers that have `JSON.rawJSON`. */
+export function parseExactly(json) {
+  if (!JSON.rawJSON || !INEXACT_NUMBER.test(json)) return JSON.parse(json);
+  return JSON.parse(json, (_name, value, { source }) =>
+    typeof value === "number" && source && source !== String(value) ? JSON.rawJSON(source) : value,
+  );
+}
 
 /**
  * Yield the start and end index of each element of a JSON array.

@@ -7,6 +7,8 @@
 
 import { ApiError, overNetwork, request, streamPath } from "../../lib/api.js";
 
+/** The history that the response view reads. The server's `view=state`, which the table reads, has the same limit. */
+export const MAX_HISTORY_BYTES = 8 * 1024 * 1024;
 /** Messages per page of history. A stream that is not JSON counts appends. */
 const HISTORY_PAGE_MESSAGES = 300;
 const FORWARD_PAGE_MESSAGES = 2000;
@@ -48,16 +50,23 @@ export class StreamReader {
     return { ...page, isUpToDate: true, isClosed: tail.isClosed };
   }
 
-  /** Read the newest `maxBytes` of the stream as consecutive pages. A JSON stream rounds up to a whole append. */
-  async readHistory(maxBytes, signal) {
+  /** Read the newest 8 MiB of the stream as consecutive pages. */
+  async readHistory(signal) {
     const pages = [await this.#read({ tail: 0 }, signal)];
-    const startPosition = positionOf(pages[0].nextOffset) - maxBytes;
-    while (!pages[0].isAtStart && positionOf(pages[0].startOffset) > startPosition) {
-      const before = pages[0].startOffset;
-      const query = { tail: MAX_TAIL_MESSAGES, tail_bytes: positionOf(before) - startPosition, before };
-      pages.unshift(await this.#read(query, signal));
-    }
+    for await (const page of this.readOlder(pages[0], signal)) pages.unshift(page);
     return pages;
+  }
+
+  /** Yield the pages before `newestPage`, backwards, up to 8 MiB before its end. JSON rounds up to a whole append. */
+  async *readOlder(newestPage, signal) {
+    const startPosition = positionOf(newestPage.nextOffset) - MAX_HISTORY_BYTES;
+    let page = newestPage;
+    while (!page.isAtStart && positionOf(page.startOffset) > startPosition) {
+      const before = page.startOffset;
+      const query = { tail: MAX_TAIL_MESSAGES, tail_bytes: positionOf(before) - startPosition, before };
+      page = await this.#read(query, signal);
+      yield page;
+    }
   }
 
   /** Read the page that ends at `offset`. */

@@ -1,19 +1,18 @@
 /** Materialization of Durable State events into rows, with the same rules as the server's `view=state`. */
 
-import { splitArray } from "./json.js";
+import { parseExactly, splitArray } from "./json.js";
 import { decode } from "./rows.js";
 
 const OPERATIONS = new Set(["insert", "update", "upsert", "delete"]);
 const MAX_ROWS = 100_000;
 const MAX_CHARS = 16 * 1024 * 1024;
-const DETECTION_MESSAGES = 10;
 
-/** Return whether a page of a JSON stream starts with change events. */
+/** Return whether a page of a JSON stream has a change event. */
 export function hasChangeEvents({ bytes }) {
-  let count = 0;
+  // Detection runs on every page of every JSON stream, so it parses only those that may have one.
+  if (!new TextDecoder().decode(bytes).includes('"operation"')) return false;
   for (const [start, end] of splitArray(bytes)) {
-    if (isChangeEvent(parse(decode({ bytes, start, end })))) return true;
-    if (++count === DETECTION_MESSAGES) break;
+    if (isChangeEvent(JSON.parse(decode({ bytes, start, end })))) return true;
   }
   return false;
 }
@@ -52,7 +51,7 @@ export class StateRows {
     const { bytes } = page;
     const isNew = page.nextOffset !== this.lastPage?.nextOffset;
     for (const [start, end] of splitArray(bytes)) {
-      const event = parse(decode({ bytes, start, end }));
+      const event = parseExactly(decode({ bytes, start, end }));
       if (isChangeEvent(event)) this.#apply(event);
       else if (event?.headers?.control === "reset") this.#clear();
     }
@@ -97,14 +96,6 @@ export class StateRows {
     this.#rowCount = 0;
     this.#chars = 0;
   }
-}
-
-/** Parse a message. Numbers too long for a double keep their digits in browsers that have `JSON.rawJSON`. */
-function parse(json) {
-  if (!JSON.rawJSON || !/[:,[]\s*-?[\d.]{16}/.test(json)) return JSON.parse(json);
-  return JSON.parse(json, (_name, value, { source }) =>
-    typeof value === "number" && source ? JSON.rawJSON(source) : value,
-  );
 }
 
 function isObject(value) {

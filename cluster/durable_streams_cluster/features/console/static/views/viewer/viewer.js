@@ -2,7 +2,7 @@
  * The message viewer of the stream page: a toolbar, the selected view, and the live tail that feeds it.
  *
  * Data flows from `reader.js` through `follower.js` into the model of the selected pane: `message-pane.js`,
- * `table-pane.js` or `response-pane.js`. Each model reads the stream independently of the others.
+ * `table-pane.js` or `response/pane.js`. Each model reads the stream independently of the others.
  */
 
 import { button } from "../../components/button.js";
@@ -17,10 +17,9 @@ import { follow } from "./follower.js";
 import { askForPage } from "./go-to.js";
 import { MessagePane } from "./message-pane.js";
 import { StreamReader } from "./reader.js";
-import { hasResponseChunks } from "./response.js";
-import { ResponsePane } from "./response-pane.js";
-import { hasChangeEvents } from "./state-rows.js";
+import { ResponsePane } from "./response/pane.js";
 import { TablePane } from "./table-pane.js";
+import { ViewFinder } from "./view-finder.js";
 
 await loadStyles(new URL("./viewer.css", import.meta.url));
 
@@ -41,21 +40,8 @@ const SKIP_NOTICES = {
   lagging: "The viewer was far behind and skipped to the newest messages. Scroll up to read the others.",
 };
 
-/**
- * Return the viewer of a stream. It keeps its state in the query parameters `view`, `filter` and `type`.
- *
- * @param {object} options
- * @param {string} options.path
- * @param {string} options.contentType
- * @param {() => void} options.onDeleted Called when a read finds that the stream does not exist.
- * @param {AbortSignal} options.signal Stops the viewer and releases its connection.
- * @returns {HTMLElement}
- */
-export function createViewer(options) {
-  return new Viewer(options).element;
-}
-
-class Viewer {
+/** The viewer of a stream. It keeps its state in the query parameters `view`, `filter` and `type`. */
+export class Viewer {
   #signal;
   #onDeleted;
   #reader;
@@ -65,8 +51,6 @@ class Viewer {
   #messages;
   #table;
   #response;
-  /** The pages that have been searched for the chunks of a response. */
-  #searchedPages = new WeakSet();
   #status = "loading";
   /** @type {?Error} */
   #error = null;
@@ -84,6 +68,13 @@ class Viewer {
   #goToButton = button({ label: "Go to", onclick: () => this.#goTo() });
   #latestButton = button({ label: "Latest", icon: "arrow-down", onclick: () => this.#jumpToLatest() });
 
+  /**
+   * @param {object} options
+   * @param {string} options.path
+   * @param {string} options.contentType
+   * @param {() => void} options.onDeleted Called when a read finds that the stream does not exist.
+   * @param {AbortSignal} options.signal Stops the viewer and releases its connection.
+   */
   constructor({ path, contentType, onDeleted, signal }) {
     const { query } = currentRoute();
     const mediaType = contentType.split(";")[0].trim().toLowerCase();
@@ -95,11 +86,17 @@ class Viewer {
     if (this.#isJson && query.get("view") === "table") this.#views.push("table");
     if (query.get("view") === "response") this.#views.push("response");
     this.#view = this.#views.includes(query.get("view")) ? query.get("view") : defaultView(mediaType);
+    const viewFinder = new ViewFinder({
+      reader: this.#reader,
+      isJson: this.#isJson,
+      signal,
+      onFound: (view) => this.#offerView(view),
+    });
     this.#messages = new MessagePane({
       reader: this.#reader,
       isJson: this.#isJson,
       signal,
-      onChange: () => this.#offerViews(),
+      onChange: () => viewFinder.search(this.#messages.model.pages),
       onLeaveEnd: () => this.#pausedBy || this.#setPausedBy("scroll"),
       onReachEnd: () => this.#pausedBy === "scroll" && this.#setPausedBy(null),
     });
@@ -113,6 +110,13 @@ class Viewer {
     this.#listen();
     this.#renderTabs();
     this.#configurePane();
+    this.#restart();
+  }
+
+  /** Replace the pending live read, which cannot tell an idle stream from a server that has stopped responding. */
+  reconnect() {
+    if (this.#status !== "live") return;
+    this.#status = "reconnecting";
     this.#restart();
   }
 
@@ -144,18 +148,10 @@ class Viewer {
     addShortcut({ keys: "l", description: "Jump to the latest message", run: () => this.#jumpToLatest(), signal });
   }
 
-  #offerViews() {
-    const page = this.#messages.model.lastPage;
-    const count = this.#views.length;
-    if (this.#isJson && !this.#views.includes("table") && hasChangeEvents(page)) this.#views.push("table");
-    if (!this.#views.includes("response") && this.#findResponseChunks()) this.#views.push("response");
-    if (this.#views.length > count) this.#renderTabs();
-  }
-
-  #findResponseChunks() {
-    const pages = this.#messages.model.pages.filter((page) => !this.#searchedPages.has(page));
-    for (const page of pages) this.#searchedPages.add(page);
-    return pages.some((page) => hasResponseChunks(page, this.#isJson));
+  #offerView(view) {
+    if (this.#views.includes(view)) return;
+    this.#views.push(view);
+    this.#renderTabs();
   }
 
   async #goTo() {

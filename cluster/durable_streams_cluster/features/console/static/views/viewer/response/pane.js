@@ -1,13 +1,11 @@
 /** The response view: the text of the AI responses in a stream. It does not depend on the window of the other views. */
 
-import { banner, emptyState } from "../../components/states.js";
-import { h, replace } from "../../lib/dom.js";
-import { positionOf } from "./reader.js";
-import { ResponseText } from "./response.js";
-import { ROW_HEIGHT_PX } from "./virtual-list.js";
+import { banner, emptyState } from "../../../components/states.js";
+import { h, replace } from "../../../lib/dom.js";
+import { MAX_HISTORY_BYTES, positionOf } from "../reader.js";
+import { ROW_HEIGHT_PX } from "../virtual-list.js";
+import { ResponseText } from "./text.js";
 
-/** The same limit as that of the server's `view=state`, which the table reads. */
-const MAX_HISTORY_BYTES = 8 * 1024 * 1024;
 const NOTICES = {
   trimmed: "The start is missing, because the stream was trimmed.",
   tooLong: "The start is not shown, because the stream exceeds 8 MiB. Use the JSON view to read older chunks.",
@@ -16,7 +14,7 @@ const NOTICES = {
 
 /** The joined text of the newest chunks. It is a model for `follow`. */
 class ResponseModel {
-  /** @type {?import("./reader.js").Page} */
+  /** @type {?import("../reader.js").Page} */
   lastPage = null;
   text;
   #firstPage;
@@ -38,14 +36,15 @@ class ResponseModel {
 
   /** The explanation of why the text lacks its start, or null if it is whole. */
   get notice() {
+    if (this.text.parts.hasDroppedParts) return NOTICES.tooManyParts;
+    if (this.text.isCompacted) return null;
     if (!this.#firstPage.isAtStart) return NOTICES.tooLong;
-    if (this.text.hasDroppedParts) return NOTICES.tooManyParts;
     return positionOf(this.#firstPage.startOffset) > 0 ? NOTICES.trimmed : null;
   }
 
   /** Replace the text with that of the stream's newest 8 MiB. */
   async load(signal) {
-    const pages = await this.#reader.readHistory(MAX_HISTORY_BYTES, signal);
+    const pages = await this.#reader.readHistory(signal);
     this.#firstPage = pages[0];
     this.text = new ResponseText(this.#isJson);
     this.#add(pages);
@@ -76,7 +75,7 @@ export class ResponsePane {
 
   /**
    * @param {object} options
-   * @param {import("./reader.js").StreamReader} options.reader
+   * @param {import("../reader.js").StreamReader} options.reader
    * @param {boolean} options.isJson
    * @param {AbortSignal} options.signal
    */
@@ -100,7 +99,7 @@ export class ResponsePane {
     this.#isPinned ??= !lastPage?.isClosed; // A finished response is read from its start.
     this.#notice.hidden = !notice;
     if (notice && notice !== this.#notice.textContent) replace(this.#notice, banner("warning", notice));
-    const content = text.element.hasChildNodes() ? text.element : this.#empty;
+    const content = text.parts.isEmpty ? this.#empty : text.parts.element;
     if (content !== this.#text.firstChild) replace(this.#text, content);
   }
 

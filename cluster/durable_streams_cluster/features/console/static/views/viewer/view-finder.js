@@ -1,0 +1,66 @@
+/** The search for the views that only some streams have: the table and the response. */
+
+import { backOff } from "../../lib/api.js";
+import { hasResponseChunks } from "./response/text.js";
+import { hasChangeEvents } from "./state-rows.js";
+
+/** The start of a line with a JSON object, or with the data or the comment of a server-sent event. */
+const CHUNK_LINE = /^(\{|data:|: )/m;
+
+/** A finder that reports each view for which a stream has content. */
+export class ViewFinder {
+  #options;
+  #found = new Set();
+  #searchedPages = new WeakSet();
+  #hasSearchedHistory = false;
+
+  /**
+   * @param {object} options
+   * @param {import("./reader.js").StreamReader} options.reader
+   * @param {boolean} options.isJson
+   * @param {AbortSignal} options.signal
+   * @param {(view: "table" | "response") => void} options.onFound
+   */
+  constructor(options) {
+    this.#options = options;
+  }
+
+  /** Search the loaded pages. If the first ones have no view, search the history that the views would read. */
+  search(pages) {
+    for (const page of pages) this.#searchPage(page);
+    if (this.#hasSearchedHistory) return;
+    this.#hasSearchedHistory = true;
+    const [first] = pages;
+    const mayHaveChunks = this.#options.isJson || CHUNK_LINE.test(new TextDecoder().decode(first.bytes));
+    if (this.#found.size === 0 && mayHaveChunks) this.#searchHistory(first);
+  }
+
+  #searchPage(page) {
+    if (this.#searchedPages.has(page)) return;
+    this.#searchedPages.add(page);
+    const { isJson } = this.#options;
+    if (isJson && !this.#found.has("table") && hasChangeEvents(page)) this.#report("table");
+    if (!this.#found.has("response") && hasResponseChunks(page, isJson)) this.#report("response");
+  }
+
+  #report(view) {
+    this.#found.add(view);
+    this.#options.onFound(view);
+  }
+
+  async #searchHistory(newestPage) {
+    const { reader, signal } = this.#options;
+    for (let failures = 0; !signal.aborted; failures++) {
+      try {
+        for await (const page of reader.readOlder(newestPage, signal)) {
+          this.#searchPage(page);
+          if (this.#found.size > 0) break;
+        }
+        return;
+      } catch (error) {
+        if (!error.isTransient) return; // The live tail reports a deletion or a refused token.
+        await backOff(error, failures, signal).catch(() => {}); // An abort ends the loop.
+      }
+    }
+  }
+}
