@@ -13,6 +13,8 @@ from typing import NamedTuple
 from durable_streams_client.cli.common import EXIT_CODES, add_connection_options
 from durable_streams_client.cli.main import build_parser
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.node import Config
 from tools.docs.reference.catalog import Catalog
 from tools.docs.reference.markdown import code, from_plain, join, link_to, paragraphs, series, table, wrap
 from tools.docs.reference.source import GenerationError
@@ -21,10 +23,17 @@ _EXIT_CODES = re.compile(r"^exit codes: (.*(?:\n .*)*)", re.MULTILINE)
 _TITLE = re.compile(r"(\w+):\n")
 _DEFAULT_EXIT_CODES = EXIT_CODES.removeprefix("exit codes: ")
 _CONNECTION_OPTIONS = "the [connection options](#connection-options)"
+_SETTINGS = {
+    "serve": (Config.settings(), "settings.md#node-settings"),
+    "gateway": (GatewayConfig.settings(), "settings.md#gateway-settings"),
+}
+"""The settings of each command, and the section that describes their flags."""
 _MIN_COMMON_USES = 15
 """The number of commands that must share an argument for the start of the page to describe it."""
 _MIN_GROUP_USES = 4
 """The same for the commands of a group, whose section then describes the argument."""
+_MIN_SHARED_WORDS = 10
+"""The length from which an option's description becomes a link, if an earlier command has the same option."""
 _MIN_SHARED_ARGUMENTS = 10
 """The length from which a command's arguments become a link, if an earlier command has the same ones."""
 
@@ -86,8 +95,7 @@ class _Page:
 
     def _describe_group(self, group: CommandParser) -> Iterator[str]:
         yield _index(group)
-        anchor = "#" + _name(group).replace(" ", "-")
-        if shared := self.describe_shared(_find_shared(group, _MIN_GROUP_USES), anchor):
+        if shared := self.describe_shared(_find_shared(group, _MIN_GROUP_USES), _anchor(group)):
             yield "Several of these commands share the following arguments."
             yield shared
 
@@ -98,6 +106,14 @@ class _Page:
             return
         self._argument_lists.add([arguments], link_to(_heading(command)))
         own, shared = self._arguments.partition(arguments)
+        if _name(command) in _SETTINGS:
+            settings, link = _SETTINGS[_name(command)]
+            flags = [f"--{key}" for key, setting in settings.items() if setting.has_flag]
+            yield _table(argument for argument in own if argument.flag not in flags)
+            yield wrap(f"Its other flags are [settings]({link}): {series([code(flag) for flag in flags])}.")
+            return
+        long_options = [each for each in own if each.flag and len(each.description.split()) >= _MIN_SHARED_WORDS]
+        self._arguments.add(long_options, _anchor(command))
         yield _table(own)
         connects = shared.pop(_CONNECTION_OPTIONS, None)
         # The usage line names the positional arguments.
@@ -122,6 +138,10 @@ class _Page:
 
 def _name(command: CommandParser) -> str:
     return command.prog.partition(" ")[2]
+
+
+def _anchor(command: CommandParser) -> str:
+    return "#" + _name(command).replace(" ", "-")
 
 
 def _heading(command: CommandParser) -> str:

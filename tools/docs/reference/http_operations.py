@@ -27,6 +27,8 @@ from tools.docs.reference.source import SERVER, server_modules
 
 _MIN_SHARED_FIELDS = 3
 """The number of fields from which a repeated JSON object becomes a link."""
+_MIN_SHARED_WORDS = 20
+"""The length from which a list of errors becomes a link, if an earlier section has the same one."""
 
 
 class _Row(NamedTuple):
@@ -73,6 +75,7 @@ class _Page:
         self._parameters = Catalog[_Row]()
         self._headers = Catalog[_Row]()
         self._objects = Catalog[str]()
+        self._errors = Catalog[str]()
 
     def describe_section(self, section: Section) -> str:
         """Return the documentation of a group of operations."""
@@ -100,13 +103,20 @@ class _Page:
         yield from self._describe_body("Request body", operation.body, link)
 
         yield "\n".join(f"- **{status or 'Any'}:** {each.description}" for status, each in operation.responses.items())
-        yield _describe_errors(operation)
+        yield self._describe_errors(operation, link)
         rows = dict.fromkeys(_to_row(header) for each in operation.responses.values() for header in each.headers)
         headers, shared = self._headers.partition(rows)
         self._headers.add(headers, link)
         yield table(["Response header", "Type", "Meaning"], ([row.name, row.type, row.meaning] for row in headers))
         yield _refer("Other response headers" if headers else "Response headers", shared)
         yield from self._describe_body("Response body", next(iter(operation.responses.values())).content, link)
+
+    def _describe_errors(self, operation: Operation, link: str) -> str:
+        errors = _list_errors(operation)
+        if len(errors.split()) >= _MIN_SHARED_WORDS and (earlier := self._errors.find(errors)):
+            return wrap(f"Errors: as in {earlier}.")
+        self._errors.add([errors], link)
+        return wrap(f"Errors: {errors}.") if errors else ""
 
     def _describe_body(self, title: str, content: Content, link: str) -> Iterator[str]:
         bare = []
@@ -154,12 +164,12 @@ def _refer(title: str, rows_by_link: dict[str, list[_Row]]) -> str:
     return wrap(f"{title}: {'; '.join(groups)}.") if groups else ""
 
 
-def _describe_errors(operation: Operation) -> str:
+def _list_errors(operation: Operation) -> str:
     errors = [
         f"{status} {', '.join(dict.fromkeys(code(error.code) for error in group))}"
         for status, group in group_by_status(operation.errors).items()
     ]
-    return wrap(f"Errors: {'; '.join(errors)}.") if errors else ""
+    return "; ".join(errors)
 
 
 def _type(schema: Schema) -> str:

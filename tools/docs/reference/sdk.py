@@ -67,15 +67,18 @@ _STATED_ONCE = {
 }
 """The list items that a page omits, because its introduction states them for all methods."""
 _EMPTY_LIST = re.compile(r"^\*\*\w+:\*\*\n\n(?!- )\n?", re.MULTILINE)
+_PARAMETER_ITEM = re.compile(r"^- (`[a-z_]+`): .*(?:\n    .*)*", re.MULTILINE)
+_MIN_SHARED_WORDS = 40
+"""The total length from which descriptions of parameters become a link, if an earlier section has the same ones."""
 
 
 def blocks(page: str) -> dict[str, str]:
     """Return the generated blocks of one page by name."""
     modules = _load_modules()
-    methods = Catalog[str]()
+    described = Catalog[str]()
     texts = {}
     for name, paths in PAGES[page].items():
-        text = join(part for path in paths for part in _describe(_resolve(modules[path]), methods))
+        text = join(part for path in paths for part in _describe(_resolve(modules[path]), described))
         lines = [line for line in text.split("\n") if line not in _STATED_ONCE.get(page, ())]
         texts[name] = _EMPTY_LIST.sub("", "\n".join(lines))
     return texts
@@ -97,13 +100,13 @@ def _resolve(member: griffe.Object | griffe.Alias) -> griffe.Object:
     return member.final_target if isinstance(member, griffe.Alias) else member
 
 
-def _describe(item: griffe.Object, methods: Catalog[str]) -> Iterator[str]:
+def _describe(item: griffe.Object, described: Catalog[str]) -> Iterator[str]:
     if isinstance(item, griffe.Module):
-        yield from _describe_module(item, methods)
+        yield from _describe_module(item, described)
         return
     yield f"## {code(item.name)}"
     if isinstance(item, griffe.Class):
-        yield from _describe_class(item, methods)
+        yield from _describe_class(item, described)
     elif isinstance(item, griffe.Function):
         yield format_function(item)
         yield format_docstring(item)
@@ -112,7 +115,7 @@ def _describe(item: griffe.Object, methods: Catalog[str]) -> Iterator[str]:
         yield format_docstring(item)
 
 
-def _describe_module(module: griffe.Module, methods: Catalog[str]) -> Iterator[str]:
+def _describe_module(module: griffe.Module, described: Catalog[str]) -> Iterator[str]:
     members = [_resolve(member) for member in module.members.values() if member.is_public]
     members = [member for member in members if not member.is_module and not member.name.startswith("_")]
     # The package's docstring describes its internal layers.
@@ -125,10 +128,10 @@ def _describe_module(module: griffe.Module, methods: Catalog[str]) -> Iterator[s
         if module.path in _BLOCKING_MODULES:
             yield from _describe_differences(member, *_BLOCKING_MODULES[module.path])
         else:
-            yield from _describe(member, methods)
+            yield from _describe(member, described)
 
 
-def _describe_class(cls: griffe.Class, methods: Catalog[str]) -> Iterator[str]:
+def _describe_class(cls: griffe.Class, described: Catalog[str]) -> Iterator[str]:
     # An exception names its base class instead of repeating the inherited members.
     is_exception = cls.name.endswith("Error")
     visible = cls.members if is_exception else cls.all_members
@@ -140,23 +143,47 @@ def _describe_class(cls: griffe.Class, methods: Catalog[str]) -> Iterator[str]:
     if isinstance(constructor, griffe.Function) and "session" not in constructor.parameters:
         yield format_signature(cls.name, constructor)
         yield format_docstring(cls)
-        yield format_docstring(constructor)
+        yield _link_repeated_parameters(format_docstring(constructor), code(cls.name), described)
     else:
         yield format_docstring(cls)
 
     public = [member for name, member in members.items() if not name.startswith("_")]
-    attributes = [format_attribute(member) for member in public if isinstance(member, griffe.Attribute)]
-    yield format_list("Attributes", attributes)
+    yield from _describe_attributes(cls, [member for member in public if isinstance(member, griffe.Attribute)])
     for member in public:
         if isinstance(member, griffe.Function):
             heading = code(f"{cls.name}.{member.name}")
             yield f"### {heading}"
-            if earlier := methods.find(member.path):
+            if earlier := described.find(member.path):
                 yield f"The same as {earlier}."
             else:
-                methods.add([member.path], link_to(heading))
+                described.add([member.path], link_to(heading))
                 yield format_function(member)
-                yield format_docstring(member)
+                yield _link_repeated_parameters(format_docstring(member), heading, described)
+
+
+def _describe_attributes(cls: griffe.Class, attributes: Sequence[griffe.Attribute]) -> Iterator[str]:
+    """Yield the list of attributes. Those of a base class that the SDK exports become a link to that class."""
+    exported = _load_modules()[_SDK].members
+    bases = [base for base in cls.resolved_bases if base.name in exported and not base.name.endswith("Error")]
+    own = [attribute for attribute in attributes if attribute.parent not in bases]
+    yield format_list("Attributes", [format_attribute(attribute) for attribute in own])
+    if len(own) < len(attributes):
+        yield f"It also has the attributes of {series(link_to(code(base.name)) for base in bases)}."
+
+
+def _link_repeated_parameters(docstring: str, heading: str, described: Catalog[str]) -> str:
+    """Replace the descriptions of parameters that an earlier section has with one list item that links to it."""
+    names = {match[0]: match[1] for match in _PARAMETER_ITEM.finditer(docstring)}
+    new, repeated = described.partition(names)
+    described.add(new, link_to(heading))
+    for link, items in repeated.items():
+        if sum(len(item.split()) for item in items) < _MIN_SHARED_WORDS:
+            continue
+        first, *others = items
+        docstring = docstring.replace(first, f"- {series(names[item] for item in items)}: As in {link}.")
+        for item in others:
+            docstring = docstring.replace(f"\n{item}", "")
+    return docstring
 
 
 def _describe_differences(blocking: griffe.Object, asyncio_module: str, asyncio_page: str) -> Iterator[str]:
