@@ -127,7 +127,10 @@ function createSubclassInstance(Chat, options) {
         return sendMessage(undefined, continuation);
       };
       /** @type {AbstractChat<UIMessage>["regenerate"]} */
-      this.regenerate = (request) => rewrite(() => regenerate(request));
+      this.regenerate = (request) => {
+        this.#synchronizer.prepareRegeneration(request?.messageId);
+        return rewrite(() => regenerate(request));
+      };
       /** @type {AbstractChat<UIMessage>["addToolApprovalResponse"]} */
       this.addToolApprovalResponse = (decision) => {
         this.#synchronizer.recordDecision(decision.id);

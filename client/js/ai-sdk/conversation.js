@@ -1,7 +1,7 @@
 // The merging of a page's messages with the stored ones, without I/O.
 //
 // A local change stays on the page until the chat changes elsewhere. The page then shows the stored messages, with its
-// unsent tool answers, followed by its unsent questions.
+// unsent tool answers, followed by its unsent questions. A failed regeneration restores its messages at once.
 import { isToolUIPart } from "ai";
 import { encodeReferences } from "../references.js";
 import { StoredVersions, versionOf } from "./stored-versions.js";
@@ -33,6 +33,8 @@ export class Conversation {
   #alterations = new Map();
   /** @type {Map<string, UIMessage["parts"][number]>} The answered tool calls, which a replay resets on the page. */
   #answeredCalls = new Map();
+  /** @type {UIMessage | undefined} The last answer as the page showed it before a regeneration. */
+  #shownAnswer;
   /** The cursor of the last history, or an empty string before the first one. */
   cursor = "";
   /** The ID of the newest response or update that the page has shown. Requests send it as their proof. */
@@ -149,6 +151,35 @@ export class Conversation {
     const questions = this.findUnsentQuestions(later);
     const followsRefused = page.at(-questions.length - 1)?.id === refusedId;
     return questions.length > 0 && followsRefused ? [...this.#base, ...questions] : page;
+  }
+
+  /**
+   * Keep the page's copy of the last answer for `undoRegeneration`. The base lacks the chunks since the last history.
+   * @param {UIMessage[]} page
+   */
+  recordShownAnswer(page) {
+    this.#shownAnswer = page.find(({ id }) => id === this.answer?.id) ?? this.#shownAnswer;
+  }
+
+  /**
+   * Return the page's messages with the stored ones that a regeneration has removed, before any unsent questions.
+   * @param {string | undefined} questionId The ID of the last message of a request that has not been stored.
+   * @param {UIMessage[]} page
+   * @returns {UIMessage[] | undefined} Undefined if the request is no regeneration, or the page has changed otherwise.
+   */
+  undoRegeneration(questionId, page) {
+    const index = page.findIndex(({ id }) => id === questionId);
+    if (page[index]?.role !== "user") return undefined;
+    const storedIndex = this.#base.findIndex((message) => isSameVersion(message, page[index]));
+    const later = page.slice(index + 1);
+    if (storedIndex === -1 || later.length > this.findUnsentQuestions(later).length) return undefined;
+
+    const shownIds = new Set(page.map(({ id }) => id));
+    const removed = this.#base.slice(storedIndex + 1).filter(({ id }) => !shownIds.has(id));
+    if (removed.length === 0) return undefined;
+    const shown = this.#shownAnswer;
+    const restored = removed.map((message) => (shown && isSameVersion(shown, message) ? shown : message));
+    return [...page.slice(0, index + 1), ...restored, ...later];
   }
 
   /**

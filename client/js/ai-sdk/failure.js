@@ -15,7 +15,10 @@
  * @property {Error} error
  * @property {FailureKind} [kind] Absent if the error comes from the backend, the network or the application.
  * @property {string} [newAnswerId] The ID of the message that the failed request would have added.
- * @property {string} [refusedId] The ID of the request's last message, if the backend has refused it.
+ * @property {string} [refusedId] The ID of the request's last message, if the backend has refused it. After a
+ *   regeneration, it is that of the last restored message.
+ * @property {{questionId?: string, restoredId?: string}} [regeneration] If the request was a regeneration, the IDs of
+ *   its question and of the last message that the page has restored.
  */
 
 /** @type {Record<FailureKind, string>} */

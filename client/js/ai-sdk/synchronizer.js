@@ -139,6 +139,13 @@ export class Synchronizer {
     return this.#page.at(this.#continuationLength - 1);
   }
 
+  /** The failed regeneration, while the page shows its error and ends with the restored messages. */
+  get #failedRegeneration() {
+    const { error, regeneration } = this.#failure ?? {};
+    const isShown = error === this.#chat.error && regeneration?.restoredId === this.#chat.lastMessage?.id;
+    return isShown ? regeneration : undefined;
+  }
+
   /**
    * Keep the chat up to date until the returned function is called.
    * @param {(state: ConnectionState) => void} [onChange]
@@ -157,8 +164,26 @@ export class Synchronizer {
     this.#takeover.recordDecision(this.#continuedMessage, approvalId);
   }
 
-  /** Make `sendMessage()` without arguments send a decision that is newer than the unsent questions. */
+  /**
+   * Prepare for the removal of messages by `regenerate()`.
+   * @param {string | undefined} messageId Its argument. Without one, it repeats a failed regeneration.
+   */
+  prepareRegeneration(messageId) {
+    this.#conversation.recordShownAnswer(this.#page);
+    const questionId = this.#failedRegeneration?.questionId;
+    if (messageId || !questionId) return;
+    const { messages } = this.#chat;
+    const index = messages.findIndex(({ id }) => id === questionId);
+    if (index !== -1) this.#chat.messages = messages.slice(0, index + 1);
+  }
+
+  /**
+   * Make `sendMessage()` without arguments repeat a failed regeneration, unless the restored answer can continue.
+   * Also make it send a decision that is newer than the unsent questions.
+   */
   prepareManualContinuation() {
+    const last = this.#page.at(-1);
+    if (last && isFinal(last)) this.prepareRegeneration(undefined);
     if (this.#takeover.hasNewDecision(this.#continuedMessage)) this.#hideQuestions();
   }
 
@@ -216,6 +241,7 @@ export class Synchronizer {
   submit(options) {
     const chat = this.#chat;
     if (this.#conversation.findUnsentQuestions(chat.messages).length > 0) this.#restoreQuestions();
+    if (this.#request && !this.#request.isInFlight) this.#undoReplacedRegeneration(this.#request);
     const refusedId = this.#failure?.refusedId;
     this.#failure = undefined;
     this.#reportedId = "";
@@ -513,6 +539,7 @@ export class Synchronizer {
     } catch (error) {
       request.isInFlight = false;
       if (this.#request === request) this.#handleSendError(request, /** @type {Error} */ (error));
+      else this.#undoReplacedRegeneration(request);
       this.#failAbandonedRequest();
       return;
     }
@@ -578,14 +605,31 @@ export class Synchronizer {
   }
 
   /**
+   * Restore what a regeneration has removed if a new question has replaced that request before it was stored.
+   * @param {PendingRequest} request
+   */
+  #undoReplacedRegeneration({ lastId }) {
+    if (this.#chat.lastMessage?.id === lastId) return;
+    const restored = this.#conversation.undoRegeneration(lastId, this.#page);
+    if (restored) this.#chat.messages = restored;
+  }
+
+  /**
    * Show the error of a request. Its messages stay on the page, so that `regenerate()` can send them again.
+   * Those that a regeneration has removed return, because the next question would remove them from the stored chat.
    * @param {PendingRequest} request
    * @param {Pick<Failure, "error" | "kind">} failure
    */
   #failRequest({ delivery, lastId }, { error, kind }, { isRefused = false } = {}) {
     this.#request = undefined;
     const newAnswerId = delivery.answerId === lastId ? undefined : delivery.answerId;
-    this.#failure = { error, kind, newAnswerId, refusedId: isRefused ? lastId : undefined };
+    const page = this.#page;
+    const restored = this.#conversation.undoRegeneration(lastId, page);
+    if (restored) this.#chat.messages = restored;
+    const restoredId = restored?.filter((message) => !page.includes(message)).at(-1)?.id;
+    const regeneration = restored && { questionId: lastId, restoredId };
+    const refusedId = isRefused ? (restoredId ?? lastId) : undefined;
+    this.#failure = { error, kind, newAnswerId, refusedId, regeneration };
     if (delivery.state === "open") delivery.cancel(error);
     else this.#callbacks.showError(error);
   }

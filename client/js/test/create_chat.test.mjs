@@ -537,6 +537,124 @@ test("keeps a waiting message if the chat is connected again at once, as in Stri
   assert.deepEqual(textsOf(body.messages), ["one"]);
 });
 
+// Failed regenerations
+
+const TEXT_PART = { type: "text", text: "answer" };
+const SECOND_ANSWER = { ...turn("finished", [TEXT_PART], "r0")[1], id: "b" };
+const TWO_TURNS = [...turn("finished", [TEXT_PART]), question("two"), SECOND_ANSWER];
+
+/** Return a page whose regeneration of the first answer has failed. */
+async function failRegeneration(messages, status = 503) {
+  const page = await openPage(messages);
+  page.chat.regenerate({ messageId: "a" });
+  await page.respond("/api/chat", new Response("failed", { status }));
+  return page;
+}
+
+for (const status of [422, 429, 503]) {
+  test(`restores the messages after a regeneration has failed with status ${status}`, async () => {
+    const page = await failRegeneration(TWO_TURNS, status);
+    assert.deepEqual(page.chat.messages, TWO_TURNS);
+    await page.reload(TWO_TURNS);
+    assert.equal(page.chat.error.statusCode, status);
+    page.chat.sendMessage({ text: "three" });
+    const { body } = await page.beginAnswer("r2");
+    assert.deepEqual([body.previousMessageId, textsOf(body.messages), body.removedIds], ["b", ["three"], []]);
+  });
+}
+
+test("restores an answer that the application has removed for a regeneration, as assistant-ui does", async () => {
+  const page = await openPage(TWO_TURNS);
+  page.chat.messages = page.chat.messages.slice(0, -1);
+  page.chat.regenerate();
+  await page.respond("/api/chat", new Response("", { status: 503 }));
+  assert.deepEqual(page.chat.messages, TWO_TURNS);
+});
+
+test("restores the text of an answer that no history has had yet", async () => {
+  const page = await new Page().load();
+  page.chat.sendMessage({ text: "one" });
+  const { writer } = await page.beginAnswer();
+  writer.write(toEvent({ type: "text-start", id: "t" }) + toEvent({ type: "text-delta", id: "t", delta: "half" }));
+  writer.close();
+  await advance();
+  page.chat.regenerate();
+  await page.respond("/api/chat", new Response("", { status: 502 }));
+  assert.deepEqual(textsOf(page.chat.messages), ["one", "half"]);
+});
+
+for (const status of [409, 502]) {
+  test(`restores the answer if a message overtakes a regeneration that gets status ${status}`, async () => {
+    const page = await openPage(TWO_TURNS);
+    page.chat.regenerate();
+    await advance();
+    const fail = () => page.respond("/api/chat", new Response("", { status }));
+    // After status 409, the regeneration waits for a load.
+    if (status === 409) await fail();
+    page.chat.sendMessage({ text: "three" });
+    if (status === 502) await fail();
+    const { body } = await page.beginAnswer("r2");
+    assert.deepEqual([body.previousMessageId, textsOf(body.messages), body.removedIds], ["b", ["three"], []]);
+  });
+}
+
+test("a regeneration that replaces a failing one still removes the answer", async () => {
+  const page = await openPage(TWO_TURNS);
+  page.chat.regenerate();
+  await advance();
+  page.chat.regenerate();
+  await page.respond("/api/chat", new Response("", { status: 502 }));
+  await page.beginAnswer("r2");
+  assert.deepEqual(textsOf(page.chat.messages), ["one", "answer", "two", ""]);
+});
+
+for (const method of ["regenerate", "sendMessage"]) {
+  test(`${method}() repeats a failed regeneration of an earlier answer`, async () => {
+    const page = await failRegeneration(TWO_TURNS);
+    page.chat[method]();
+    const { body } = await page.beginAnswer("r2");
+    assert.deepEqual([body.trigger, body.removedIds], ["regenerate-message", ["a", "two", "b"]]);
+  });
+}
+
+for (const [name, prepare] of Object.entries({
+  clearError: (chat) => chat.clearError(),
+  "the removal of the last answer": (chat) => {
+    chat.messages = chat.messages.slice(0, -1);
+  },
+})) {
+  test(`regenerate() does not repeat a failed regeneration after ${name}`, async () => {
+    const page = await failRegeneration(TWO_TURNS);
+    prepare(page.chat);
+    page.chat.regenerate();
+    const { body } = await page.beginAnswer("r2");
+    assert.deepEqual(body.removedIds, ["b"]);
+  });
+}
+
+test("sendMessage() continues a failed answer that has been restored", async () => {
+  const page = await failRegeneration(turn("failed", [TEXT_PART]));
+  page.chat.sendMessage();
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual([body.answerId, body.removedIds], ["a", []]);
+});
+
+test("the answer of a regeneration whose response was lost replaces the restored one", async () => {
+  const page = await failRegeneration(turn("finished", [TEXT_PART]));
+  const stored = [question("one"), SECOND_ANSWER];
+  await page.reload(stored, "r0");
+  assert.deepEqual([page.chat.messages, page.chat.error], [stored, undefined]);
+});
+
+test("a failed edit stays on the page, and goes with the next message", async () => {
+  const page = await openPage(TWO_TURNS);
+  page.chat.sendMessage({ text: "edited", messageId: "two" });
+  await page.respond("/api/chat", new Response("", { status: 503 }));
+  page.chat.sendMessage({ text: "three" });
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual([textsOf(body.messages), body.removedIds], [["edited", "three"], ["b"]]);
+});
+
 // Several members
 
 const CLIENT_PART = { type: "tool-locate", toolCallId: "other", state: "input-available", input: 1 };

@@ -96,6 +96,8 @@ class Tab extends Page {
   refused = new Set();
   /** Whether the user has clicked Stop since the last message. */
   hasStopped = false;
+  /** Whether the user has regenerated an answer since the last message. If that fails, nothing stays unsent. */
+  hasRegenerated = false;
   /** Whether a plain page may differ from the store until it reloads. */
   isStale = false;
   isResuming = false;
@@ -360,6 +362,7 @@ class Sequence {
     const page = await this.prepare(tab);
     page.witness.targetIds = [];
     page.typed.add(text);
+    page.hasRegenerated = false;
     await this.submit(page, () => page.send(text));
     this.note(page.queue.length > 0 ? "  queued" : "  typed", text);
   }
@@ -389,6 +392,7 @@ class Sequence {
     const page = await this.prepare(tab);
     if (isQuestion(page.chat.lastMessage) && page.isSynced && this.pick([true, false])) {
       page.recordChange(page.chat.messages);
+      page.hasRegenerated = true;
       await this.submit(page, () => page.chat.sendMessage());
     } else {
       await this.regenerateMessage(page, page.chat.lastMessage);
@@ -417,6 +421,7 @@ class Sequence {
     if (!isQuestion(kept.at(-1))) return;
     const messageId = this.pick([true, false]) && target === messages.at(-1) ? undefined : target.id;
     page.recordChange(kept);
+    page.hasRegenerated = true;
     page.witness.targetIds = [kept.at(-1).id, target.id];
     await this.submit(page, () => page.chat.regenerate({ messageId }));
   }
@@ -548,6 +553,7 @@ class Sequence {
       assert.ok(isAccountedFor, `"${text}" has disappeared`);
     }
     if (this.isRequestFailure(error)) {
+      if (page.hasRegenerated) return;
       assert.notDeepEqual(
         page.comparable(page.chat.messages),
         page.comparable(stored),
