@@ -6,6 +6,7 @@ const BANNER_STYLE = `position: fixed; z-index: 9; top: .5rem; left: 50%; transl
   border-radius: 1rem; background: #fcd34d; color: #000; font: 500 .9rem/1.5 system-ui; pointer-events: none`
 
 const reconnecting = new Set()
+const outageListeners = new Set()
 
 /** The attributes of a text field that must contain more than spaces. */
 export const textInput = { required: true, autoComplete: "off", pattern: ".*\\S.*", title: "Enter more than spaces." }
@@ -15,8 +16,20 @@ export function reportConnection(source, state) {
   if (state === "reconnecting") reconnecting.add(source)
   else reconnecting.delete(source)
   const banner = document.getElementById("connection") ?? createBanner()
-  banner.textContent = reconnecting.size > 0 ? "Reconnecting…" : ""
-  banner.style.cssText = reconnecting.size > 0 ? BANNER_STYLE : "position: fixed"
+  banner.textContent = hasOutage() ? "Reconnecting…" : ""
+  banner.style.cssText = hasOutage() ? BANNER_STYLE : "position: fixed"
+  for (const listener of outageListeners) listener()
+}
+
+/** Return whether the banner is shown. */
+export function hasOutage() {
+  return reconnecting.size > 0
+}
+
+/** Call `listener` whenever `hasOutage` may have changed, until the returned function is called. */
+export function watchOutage(listener) {
+  outageListeners.add(listener)
+  return () => outageListeners.delete(listener)
 }
 
 function createBanner() {

@@ -23,6 +23,17 @@ IS_HYDRATED = "Object.keys(document.querySelector('form') ?? {}).some((key) => k
 MESSAGE_BOX = "document.querySelector('[name=text]')"
 SHARE_LINK = "document.querySelector('[href^=\"/share/\"]')"
 UNSENT = texts(".unsent")
+CAN_REGENERATE = f"{texts('button:enabled')}.includes('Regenerate')"
+# The next POST gets this status, while the page's other requests succeed.
+FAIL_NEXT_POST = """{{
+    const original = fetch
+    window.fetch = async (url, init) => {{
+        if (init?.method !== 'POST') return original(url, init)
+        window.fetch = original
+        window.hasFailed = true
+        return new Response('', {{ status: {status} }})
+    }}
+}}"""
 # Like Traefik, this proxy responds with 404 while the backend is down.
 NGINX_CONFIG = """
 server {{
@@ -58,6 +69,10 @@ class Site:
         yield
         self.process.write_stdin("\n")
         await asyncio.to_thread(self.process.wait_line, "open http")
+
+    def kill_node(self) -> None:
+        lines = [line for line in self.process.stdout_lines if " pid " in line]
+        kill(int(lines[-1].partition(" pid ")[2].split()[0]))
 
 
 @pytest.fixture
@@ -119,13 +134,86 @@ async def test_outage_is_shown_and_marks_a_question_as_unsent(site: Site, tmp_pa
         await wait_for_texts(tab, UNSENT, [])
 
 
+@pytest.mark.parametrize("status", [429, 502])
+async def test_failed_regeneration_keeps_the_answer(site: Site, tmp_path: Path, status: int) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        await tab.evaluate(FAIL_NEXT_POST.format(status=status))
+        await click(tab, "Regenerate")
+        await tab.wait_until(f"window.hasFailed && {IS_IDLE}")
+        assert await tab.evaluate(ANSWERS) == [ANSWER]
+        assert await tab.evaluate(UNSENT) == []
+        assert "Continue" not in await tab.evaluate(texts("button"))
+        await click(tab, "Send", text="Second")
+        await wait_for_texts(await duplicate(browser, tab), ANSWERS, [ANSWER, ANSWER])
+
+
+async def test_regenerate_is_disabled_during_an_outage(site: Site, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        await tab.wait_until(CAN_REGENERATE)
+        async with site.outage():
+            await tab.wait_until(IS_RECONNECTING)
+            assert not await tab.evaluate(CAN_REGENERATE)
+        await tab.wait_until(CAN_REGENERATE)
+
+        # Only the health check reports this outage at once.
+        site.kill_node()
+        await tab.wait_until(IS_RECONNECTING)
+        assert not await tab.evaluate(CAN_REGENERATE)
+
+
+@pytest.mark.parametrize("is_edit", [False, True])
+async def test_unsent_message_outlasts_a_switch_of_chats(site: Site, tmp_path: Path, is_edit: bool) -> None:
+    questions = ["Second"] if is_edit else ["Hello", "Second"]
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        async with site.outage():
+            if is_edit:
+                await click(tab, "Edit")
+            await click(tab, "Send", text="Second")
+            await wait_for_texts(tab, UNSENT, ["Not sent"])
+            await click(tab, "New chat")
+            await wait_for_texts(tab, QUESTIONS, [])
+        await click(tab, "Hello")
+        await tab.wait_until(f"{QUESTIONS}.length > 0")
+        assert await tab.evaluate(QUESTIONS) == questions
+        await click(tab, "Send again")
+        await wait_for_texts(await duplicate(browser, tab), QUESTIONS, questions)
+
+
+async def test_sidebar_lists_an_unsent_chat_until_the_logout(site: Site, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        async with site.outage():
+            for text in ("First", "Second"):
+                await click(tab, "New chat")
+                await wait_for_texts(tab, QUESTIONS, [])
+                await click(tab, "Send", text=text)
+                await tab.wait_until(f"{QUESTIONS}.length > 0")
+            unsent_path = await tab.evaluate("location.pathname")
+            await click(tab, "Hello")
+            await tab.wait_until("document.querySelector('[aria-current=true]')?.textContent === 'Hello'")
+            assert await tab.evaluate(TITLES) == ["Second", "First", "Hello"]
+        await click(tab, "First")
+        await click(tab, "Send again")
+        await wait_for_texts(tab, ANSWERS, [ANSWER])
+        assert await tab.evaluate(QUESTIONS) == ["First"]
+
+        await click(tab, "Log out")
+        await log_in(tab, "bob", "builder")
+        await click(tab, "Send", text="Hi")
+        await wait_for_texts(tab, TITLES, ["Hi"])
+        await tab.evaluate(f"history.pushState(null, '', {unsent_path!r})")
+        await wait_for_texts(tab, QUESTIONS, [])
+
+
 async def test_idle_page_shows_a_killed_node(site: Site, tmp_path: Path) -> None:
     async with running_browser(tmp_path) as browser:
         # A chat's long polls would also report the outage, although later. The login page has none.
         tab = await browser.open_tab(site.url)
         await tab.wait_until(IS_HYDRATED)
-        (line,) = [line for line in site.process.stdout_lines if " pid " in line]
-        kill(int(line.partition(" pid ")[2].split()[0]))
+        site.kill_node()
         await tab.wait_until(IS_RECONNECTING)
         site.process.write_stdin("\n")
         await tab.wait_until(f"!{IS_RECONNECTING}")

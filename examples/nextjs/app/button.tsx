@@ -1,6 +1,6 @@
-export function Button({ label, onClick }: { label: string; onClick: () => void }) {
+export function Button({ label, ...props }: { label: string; onClick: () => void; disabled?: boolean }) {
   return (
-    <button type="button" onClick={onClick}>
+    <button type="button" {...props}>
       {label}
     </button>
   )

@@ -12,6 +12,10 @@ export function Message({ message, children }: { message: UIMessage; children?: 
   )
 }
 
+export function textOf(message: UIMessage) {
+  return message.parts.find((part) => part.type === "text")?.text ?? ""
+}
+
 function Part({ part }: { part: UIMessage["parts"][number] }) {
   if (part.type === "text") return <p className="text">{part.text}</p>
   if (part.type === "reasoning") return <p className="reasoning">{part.text}</p>

@@ -1,7 +1,8 @@
 import { Chat, useChat } from "@ai-sdk/react"
 import { type ConnectionState, createChat } from "durable-streams-cluster/ai-sdk"
 import { reportConnection } from "examples-shared"
-import { useEffect, useMemo, useState } from "react"
+import { useContext, useEffect, useMemo, useState } from "react"
+import { KeptChatsContext } from "./kept-chats"
 import { useUserFetch } from "./page-user"
 
 type ChatError = Error & { statusCode?: number }
@@ -12,7 +13,12 @@ type ChatError = Error & { statusCode?: number }
  */
 export function useStoredChat(id: string, { isShared = false } = {}) {
   const fetch = useUserFetch()
-  const chat = useMemo(() => createChat(Chat, isShared ? { shareId: id, fetch } : { id, fetch }), [id, isShared, fetch])
+  const keptChats = useContext(KeptChatsContext)
+  const chat = useMemo(() => {
+    const opened = keptChats?.get(id) ?? createChat(Chat, isShared ? { shareId: id, fetch } : { id, fetch })
+    keptChats?.set(id, opened)
+    return opened
+  }, [id, isShared, fetch, keptChats])
   const { error, ...helpers } = useChat({ chat })
   const [report, setReport] = useState<{ chat: typeof chat; state: ConnectionState }>()
   const state = report?.chat === chat ? report.state : "loading"

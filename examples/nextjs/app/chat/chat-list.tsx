@@ -2,19 +2,27 @@
 import { type ChatSummary, syncChatList } from "durable-streams-cluster/ai-sdk"
 import { reportConnection } from "examples-shared"
 import Link from "next/link"
-import { type ComponentProps, useEffect, useState } from "react"
+import { type ComponentProps, useContext, useEffect, useState } from "react"
 import { Button } from "@/app/button"
+import { textOf } from "@/app/message"
+import { KeptChatsContext } from "@/lib/kept-chats"
 import { openChat, useChatId } from "@/lib/navigation"
 import { useUserFetch } from "@/lib/page-user"
 
 export function ChatList() {
   const id = useChatId()
   const chats = useChats()
+  const unsentChats = useUnsentChats(chats)
   const current = chats.find((chat) => chat.id === id)
   return (
     <>
       <ChatLink>New chat</ChatLink>
       <nav>
+        {unsentChats.map((chat) => (
+          <ChatLink key={chat.id} chatId={chat.id} aria-current={chat.id === id}>
+            {textOf(chat.messages[0])}
+          </ChatLink>
+        ))}
         {chats.map((chat) => (
           <ChatLink key={chat.id} chatId={chat.id} aria-current={chat === current} aria-busy={chat.isGenerating}>
             {chat.title}
@@ -41,6 +49,13 @@ function useChats() {
     }
   }, [fetch])
   return chats
+}
+
+/** Return the new chats whose first message is unsent, newest first. The backend cannot list them. */
+function useUnsentChats(stored: ChatSummary[]) {
+  const keptChats = useContext(KeptChatsContext)?.values() ?? []
+  const unlisted = [...keptChats].filter((chat) => !stored.some(({ id }) => id === chat.id)).reverse()
+  return unlisted.filter(({ messages }) => messages.length > 0 && messages.every(({ role }) => role === "user"))
 }
 
 function ChatLink({ chatId, ...props }: { chatId?: string } & ComponentProps<"a">) {

@@ -1,5 +1,6 @@
 import { redirect } from "next/navigation"
 import { ActionForm } from "@/app/action-form"
+import { KeptChats } from "@/lib/kept-chats"
 import { endSession, getUser } from "@/lib/session"
 import { ChatList } from "./chat-list"
 
@@ -13,7 +14,7 @@ export default async function ChatLayout({ children }: LayoutProps<"/chat">) {
   const user = await getUser()
   if (!user) redirect("/login")
   return (
-    <>
+    <KeptChats>
       <aside>
         <ChatList />
         <ActionForm action={logOut}>
@@ -21,6 +22,6 @@ export default async function ChatLayout({ children }: LayoutProps<"/chat">) {
         </ActionForm>
       </aside>
       {children}
-    </>
+    </KeptChats>
   )
 }

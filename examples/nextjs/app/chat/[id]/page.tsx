@@ -1,10 +1,10 @@
 "use client"
 import type { UIMessage } from "ai"
-import { isRefusal, textInput } from "examples-shared"
+import { hasOutage, isRefusal, textInput, watchOutage } from "examples-shared"
 import { redirect } from "next/navigation"
-import { useRef, useState } from "react"
+import { useRef, useState, useSyncExternalStore } from "react"
 import { Button } from "@/app/button"
-import { Message } from "@/app/message"
+import { Message, textOf } from "@/app/message"
 import { useChatId } from "@/lib/navigation"
 import { useStoredChat } from "@/lib/use-stored-chat"
 
@@ -17,6 +17,7 @@ export default function ChatPage() {
 
 function Conversation({ id }: { id: string }) {
   const { chat, messages, sendMessage, regenerate, stop, status, error, connection } = useStoredChat(id)
+  const isOffline = useSyncExternalStore(watchOutage, hasOutage, hasOutage)
   const messageBox = useRef<HTMLInputElement>(null)
   const [editedId, setEditedId] = useState<string>()
   const [refusedText, setRefusedText] = useState("")
@@ -65,9 +66,9 @@ function Conversation({ id }: { id: string }) {
             </Message>
           ))}
           {error && <p role="alert">{error.message}</p>}
-          {error && !hasUnsent && messages.length > 0 && <Button label="Continue" onClick={() => sendMessage()} />}
+          {hasFailed(messages.at(-1)) && !isBusy && <Button label="Continue" onClick={() => sendMessage()} />}
           {messages.length > 0 && !isBusy && (
-            <Button label={hasUnsent ? "Send again" : "Regenerate"} onClick={() => regenerate()} />
+            <Button label={hasUnsent ? "Send again" : "Regenerate"} disabled={isOffline} onClick={() => regenerate()} />
           )}
         </section>
       </div>
@@ -94,6 +95,7 @@ function Conversation({ id }: { id: string }) {
   )
 }
 
-function textOf(message: UIMessage) {
-  return message.parts.find((part) => part.type === "text")?.text ?? ""
+function hasFailed(message?: UIMessage) {
+  const metadata = message?.metadata as { responseStatus?: string } | undefined
+  return metadata?.responseStatus === "failed"
 }
