@@ -226,8 +226,8 @@ def start_backend(stack: contextlib.ExitStack, name: str, port: int) -> subproce
     if name == NEXTJS:
         backend = start_nextjs(stack, port)
     else:
-        flags = [f"--app-dir={HERE / name}", f"--port={port}", "--log-level=warning", "--timeout-graceful-shutdown=2"]
-        backend = stack.enter_context(run_module("uvicorn", BACKENDS[name], *flags))
+        arguments = [str(HERE / name), BACKENDS[name], str(port)]
+        backend = stack.enter_context(run_program(sys.executable, str(HERE / "run_backend.py"), *arguments))
     while not is_listening(port):
         if backend.poll() is not None:
             sys.exit("the backend did not start")

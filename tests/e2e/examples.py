@@ -1,7 +1,9 @@
 """Helpers that build the web examples as ``make`` does and serve them."""
 
 import contextlib
+import os
 import shutil
+import signal
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -24,7 +26,8 @@ def build_example(name: str, directory: Path, additions: Path | None = None) -> 
     shutil.copytree(EXAMPLES / name, example_dir, ignore=shutil.ignore_patterns("node_modules", "built", ".next"))
     if additions:
         shutil.copytree(additions, example_dir, dirs_exist_ok=True)
-    shutil.copy(EXAMPLES / "__main__.py", examples_dir)
+    for script in ("__main__.py", "run_backend.py"):
+        shutil.copy(EXAMPLES / script, examples_dir)
     shutil.copytree(EXAMPLES / "shared", examples_dir / "shared")
     (directory / "client").symlink_to(ROOT / "client")  # An example can refer to client/js by a relative path.
     npm.build(example_dir)
@@ -44,6 +47,13 @@ def launch_example(example_dir: Path, env: Mapping[str, str], *arguments: str) -
             yield process, f"http://{LOOPBACK}:{env['PORT']}"
         finally:
             process.terminate()
+
+
+def press_ctrl_c(process: Process) -> str:
+    """Interrupt a launched example, and return all of its error output. Its children run in other sessions."""
+    os.kill(process.pid, signal.SIGINT)
+    assert process.wait() == 0, process.stderr
+    return process.stderr
 
 
 def addresses(cluster: LocalCluster) -> dict[str, str]:
