@@ -12,7 +12,8 @@ import { listShown, MESSAGE_START_TYPES } from "./events.js";
  * @typedef {object} View
  * @property {number} shownAtMs
  * @property {string} responseId The latest response in it.
- * @property {Set<string>} refusedIds The messages of the requests from this view that the backend has refused.
+ * @property {Set<string>} refusedIds The messages of the requests from this view whose changes later requests omit:
+ *   those that the backend has refused, and failed regenerations.
  */
 
 export class DisplayLog {

@@ -242,6 +242,17 @@ export class Session {
   }
 
   /**
+   * Return whether a request only replaces the answer to the last question.
+   * @param {Message[]} messages
+   * @param {Proof} proof
+   */
+  #isRegeneration(messages, { removedIds, truncates }) {
+    const last = messages[messages.length - 1];
+    if (!truncates || !this.#questions.has(last?.id) || this.#unsent.has(last.id)) return false;
+    return !removedIds.some((id) => this.#questions.has(id)) && !this.#changesStored(messages, []);
+  }
+
+  /**
    * Return the outcome of a request that a late client tool may have caused, or `undefined` to send it.
    * Such a request repeats a stored question and removes no answer.
    *
@@ -306,8 +317,12 @@ export class Session {
     } catch (error) {
       if (isChatBusy(error) && canWait) return this.#postAfterWait(messages, data, run, proof, wait);
       if (isTemporary(error)) {
-        const state = isQuestion && !showsRefusedChange ? "retryable" : "failed";
-        return (await this.#recover(runId)) ?? { state, error };
+        const recovered = await this.#recover(runId);
+        if (recovered) return recovered;
+        // The next question must not remove the answer that a regeneration has failed to replace.
+        if (!this.#isRegeneration(messages, proof)) {
+          return { state: isQuestion && !showsRefusedChange ? "retryable" : "failed", error };
+        }
       }
       // Every open page of the user executes a client tool, and the backend accepts only the first result.
       const isConflict = isChatBusy(error) || (error instanceof ReadError && error.status === 409);

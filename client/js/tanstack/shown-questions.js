@@ -18,6 +18,11 @@ export class ShownQuestions {
     if (type === "TEXT_MESSAGE_CONTENT" && question) question.parts ??= [{ type: "text", content: delta }];
   }
 
+  /** @param {string} messageId */
+  has(messageId) {
+    return this.#questionsById.has(messageId);
+  }
+
   /** @param {Message} message */
   isEdited(message) {
     const shown = this.#questionsById.get(message.id);

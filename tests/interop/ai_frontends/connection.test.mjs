@@ -85,6 +85,37 @@ for (const [behavior, answer] of Object.entries({ text: "An answer", "text-hangs
   });
 }
 
+for (const moment of ["during", "after"]) {
+  test(`a question ${moment} an outage keeps the answer whose regeneration has failed`, async (t) => {
+    const app = new Application(t);
+    const texts = await app.seed(2);
+    const network = new Network();
+    const page = await app.open("chat", {}, network.send);
+    network.isOnline = false;
+    await page.reload();
+    if (moment === "during") await page.sendMessage("text");
+    network.isOnline = true;
+    await waitForText([page], moment === "during" ? [...texts, "text"] : texts);
+    assert.equal(page.currentError().message, "offline");
+    await (moment === "during" ? page.reload() : page.sendMessage("text"));
+    await waitForText([page, await app.open()], [...texts, "text", "An answer"]);
+  });
+}
+
+test("a question that overtakes a failing regeneration keeps the answer", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(2);
+  const failure = Promise.withResolvers();
+  const failures = [failure.promise];
+  const page = await app.open("chat", {}, async ({ body }, send) => (body && failures.pop()) || send());
+  page.reload();
+  await eventually(() => assert.equal(failures.length, 0));
+  page.sendMessage("text", undefined, { whenBusy: "interrupt" });
+  await eventually(() => assert.equal(textOf(page.getMessages()).at(-1), "text"));
+  failure.resolve(new Response(null, { status: 503 }));
+  await waitForText([page, await app.open()], [...texts, "text", "An answer"]);
+});
+
 test("a deletion clears the page, and the next question starts a new chat", async (t) => {
   const app = new Application(t);
   await app.seed(1);
