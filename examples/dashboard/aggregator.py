@@ -14,7 +14,12 @@ import time
 from dataclasses import dataclass, replace
 
 from durable_streams_client import START, Client, ProducerConfig, StreamData, StreamDeleted, StreamFailed
-from durable_streams_client.errors import DurableStreamError, ProducerFencedError, RetentionGoneError
+from durable_streams_client.errors import (
+    DurableStreamError,
+    ProducerFencedError,
+    RetentionGoneError,
+    StreamNotFoundError,
+)
 from durable_streams_client.state import Collection, StateSchema, StreamDB
 
 TARGETS = os.environ.get("DURABLE_STREAMS_TARGET", "127.0.0.1:4438")
@@ -101,6 +106,8 @@ async def main() -> None:
                 await aggregate(client, epoch)
             except ProducerFencedError:
                 raise SystemExit("aggregator: stopping, because a newer instance has taken over") from None
+            except StreamNotFoundError:
+                print("aggregator: starting again, because the totals were deleted", file=sys.stderr)
             except DurableStreamError as error:
                 if not (error.retryable or error.maybe_applied):
                     raise

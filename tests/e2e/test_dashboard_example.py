@@ -12,6 +12,7 @@ import pytest
 from durable_streams_client import Client
 from tests.e2e import examples
 from tests.e2e.devtools import Tab, running_browser
+from tests.e2e.test_ai_chat import save_screenshot
 from tests.support.cluster_process import free_base_port, running_cluster
 from tests.support.server_process import LOOPBACK, Process
 
@@ -31,6 +32,9 @@ WIDTH_WITH_LARGE_NUMBERS = """
 PHONE_WIDTH = 360
 TOTALS = "[...document.querySelectorAll('section > b')].map((total) => total.textContent)"
 UNKNOWN = "\N{EN DASH}"
+SENT_TOTAL = "Number(document.getElementById('sent').textContent.replaceAll(',', ''))"
+POINT_COUNT = "document.querySelector('polyline').points.length"
+CHART_HEIGHTS = "[...document.querySelectorAll('polyline')].flatMap((line) => [...line.points].map(({ y }) => y))"
 PROXY_WITHOUT_BACKEND = """
     const realFetch = fetch
     window.fetch = async (...request) =>
@@ -43,10 +47,12 @@ def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return examples.build_example("dashboard", tmp_path_factory.mktemp("example"))
 
 
-def run_kill_command(process: Process, name: str) -> None:
-    """Kill a process with the newest command that the example has printed for it."""
+def run_kill_command(process: Process, name: str) -> int:
+    """Kill a process with the newest command that the example has printed for it, and return its ID."""
     line = next(line for line in reversed(process.stdout_lines) if name in line and "kill -9" in line)
-    os.kill(int(line.partition("kill -9")[2].split()[0]), signal.SIGKILL)
+    pid = int(line.partition("kill -9")[2].split()[0])
+    os.kill(pid, signal.SIGKILL)
+    return pid
 
 
 def kill_nodes(process: Process) -> None:
@@ -153,3 +159,30 @@ async def test_page_waits_for_its_backend_behind_a_proxy(example_dir: Path, tmp_
             await tab.evaluate("window.isBackendUp = true")
             await wait_for_progress(tab, COUNTED_COLUMN)
             assert await tab.evaluate(STATUS) == ""
+
+
+async def test_reset_restarts_the_totals_and_keeps_the_chart_in_its_box(example_dir: Path, tmp_path: Path) -> None:
+    base_port = free_base_port(1)
+    with examples.launch_example(example_dir, {}, f"--base-port={base_port}") as (process, url):
+        async with running_browser(tmp_path) as browser, Client(f"{LOOPBACK}:{base_port + 1}") as client:
+            tab = await browser.open_tab(url)
+            await wait_for_progress(tab, COUNTED_COLUMN)
+            await tab.wait_until(f"{SENT_TOTAL} > 400 && {POINT_COUNT} > 0")
+            await client.delete_prefix("dashboard/")
+            await tab.wait_until(f"{SENT_TOTAL} < 200")
+            await tab.wait_until(f"{POINT_COUNT} > {await tab.evaluate(POINT_COUNT)}")
+            await save_screenshot(tab, "dashboard-reset")
+            assert [y for y in await tab.evaluate(CHART_HEIGHTS) if not 0 <= y <= 1] == []
+
+            await wait_for_progress(tab, COUNTED_COLUMN)
+            expected = [await stop_device(client, name) for name in DEVICES]
+            await tab.wait_until(f"JSON.stringify({TABLE}) === JSON.stringify({json.dumps(expected)})")
+        assert "Traceback" not in process.stderr, process.stderr
+
+
+async def test_ctrl_c_with_an_open_page_prints_no_traceback(example_dir: Path, tmp_path: Path) -> None:
+    with examples.launch_example(example_dir, {}, f"--base-port={free_base_port(1)}") as (process, url):
+        async with running_browser(tmp_path) as browser:
+            await wait_for_progress(await browser.open_tab(url), COUNTED_COLUMN)
+            errors = await asyncio.to_thread(examples.press_ctrl_c, process)
+    assert "Traceback" not in errors, errors

@@ -58,7 +58,8 @@ function renderChart() {
   if (isReconnecting) return // The rates are unknown, not zero.
   samples.push({ sent: sum(sent, "events"), counted: sum(totals, "events") })
   if (samples.length > CHART_SECONDS + 1) samples.shift()
-  const rates = (name) => samples.slice(1).map((sample, index) => sample[name] - samples[index][name])
+  // A total falls when its streams are deleted.
+  const rates = (name) => samples.slice(1).map((sample, index) => Math.max(0, sample[name] - samples[index][name]))
   const peak = Math.max(150, ...rates("sent"), ...rates("counted"))
   show("peak", peak)
   for (const name of ["sent", "counted"]) {
