@@ -18,6 +18,7 @@ import pytest
 
 from tests.e2e import examples
 from tests.e2e.devtools import Tab, running_browser
+from tests.e2e.test_ai_chat import expect, save_screenshot, texts
 from tests.support.cluster_process import LocalCluster, free_base_port, wait_for_exit
 from tests.support.server_process import LOOPBACK, Process, running, wait_until
 
@@ -78,6 +79,19 @@ class Board:
         os.kill(pid, signal.SIGKILL)
         wait_for_exit([pid])
         yield
+        self.process.write_stdin("\n")
+        self.process.wait_line("open http")
+
+    @contextlib.contextmanager
+    def backend_frozen(self) -> Iterator[None]:
+        """Pause the backend, so that its connections stay open without any response."""
+        pid = int(self.find_last_line("kill the backend").split()[-1])
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(pid, signal.SIGKILL)  # Otherwise, it would still execute the requests.
+            wait_for_exit([pid])
         self.process.write_stdin("\n")
         self.process.wait_line("open http")
 
@@ -283,6 +297,37 @@ async def test_failed_add_keeps_title_and_explains_cause(board: Board, tmp_path:
             await expect_titles(tab, TITLES)
         await tab.wait_until(f"!{IS_RECONNECTING} && !{ALERT}")
         assert await tab.evaluate(TYPED_TITLE) == "Unsent"
+
+
+async def test_writes_on_dead_connection_roll_back_and_keep_every_title(board: Board, tmp_path: Path) -> None:
+    unsaved = texts(".unsaved b")
+    async with join_as("Kyle", board, tmp_path) as tab:
+        with board.backend_frozen():
+            for title in ("First", "Second", "Third"):
+                await add_task(tab, title)
+            await click(tab, 0, "[type=checkbox]")
+            await click(tab, 1, ".remove")
+            await expect_titles(tab, TITLES)
+            await tab.wait_until(f"{IS_SETTLED} && !document.querySelector(':checked') && {ALERT}")
+            await save_screenshot(tab, "presence-unsaved")
+        await tab.wait_until(f"!{IS_RECONNECTING} && !{ALERT}")
+        await expect(tab, f"[{TYPED_TITLE}, {unsaved}]", ["First", ["Second", "Third"]])
+
+        await tab.evaluate("document.querySelector('.unsaved .discard').click()")
+        await expect(tab, unsaved, ["Third"])
+        await tab.evaluate("document.querySelector('.unsaved .retry').click()")
+        await expect_titles(tab, [*TITLES, "Third"])
+        await expect(tab, f"[{IS_SETTLED}, {TYPED_TITLE}, {unsaved}]", [True, "First", []])
+
+
+async def test_ctrl_c_with_an_open_page_prints_no_error(example_dir: Path, tmp_path: Path) -> None:
+    with examples.launch_example(example_dir, {}, f"--base-port={free_base_port(1)}") as (process, url):
+        async with running_browser(tmp_path) as browser:
+            tab = await browser.open_tab(url)
+            await expect_titles(tab, TITLES)
+            await tab.wait_until("document.querySelector('.agent')")
+            errors = await asyncio.to_thread(examples.press_ctrl_c, process)
+    assert not re.search("Traceback|ERROR", errors), errors
 
 
 async def test_page_that_loads_while_proxy_has_no_route_recovers(board: Board, tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 import { eq } from "@durable-streams/state/db"
 import { useLiveQuery } from "@tanstack/react-db"
 import { ignoreDoubleClicks, textInput } from "examples-shared"
-import { useEffect, useState } from "react"
+import { useEffect, useRef, useState } from "react"
 import { createRoot } from "react-dom/client"
 import { org, orgs, postgres, team } from "./db.js"
 import { join, me } from "./presence.js"
@@ -44,18 +44,6 @@ function Board() {
 
   function rename(event) {
     sessionStorage.name = event.target.value
-  }
-
-  function addTask(event) {
-    event.preventDefault()
-    const input = event.target.elements.title
-    const title = input.value.trim()
-    input.value = ""
-    setError()
-    postgres.actions.add({ id: crypto.randomUUID(), title }).isPersisted.promise.catch((cause) => {
-      input.value ||= title // If the user is typing the next title, only the message keeps this one.
-      setError(`Cannot add “${title}”. ${cause.message}`)
-    })
   }
 
   return (
@@ -119,13 +107,61 @@ function Board() {
             )
           })}
         </ul>
-        <form onSubmit={addTask}>
-          <input name="title" aria-label="Title" placeholder="Add a task" {...textInput} />
-          <button type="submit">Add</button>
-        </form>
+        <TaskForm setError={setError} />
         {isError && <p role="alert">The board has stopped: {(postgres.error ?? team.error)?.message}</p>}
         {error && <p role="alert">{error}</p>}
       </main>
+    </>
+  )
+}
+
+/** The form for new tasks. The title of a failed Add returns to the field, or is listed if the field is in use. */
+function TaskForm({ setError }) {
+  const field = useRef()
+  const [unsaved, setUnsaved] = useState([])
+
+  function add(title) {
+    const task = { id: crypto.randomUUID(), title }
+    setError()
+    postgres.actions.add(task).isPersisted.promise.catch((cause) => {
+      if (field.current.value) setUnsaved((tasks) => [...tasks, task])
+      else field.current.value = title
+      setError(`Cannot add “${title}”. ${cause.message}`)
+    })
+  }
+
+  function submit(event) {
+    event.preventDefault()
+    add(field.current.value.trim())
+    field.current.value = ""
+  }
+
+  function discard(task) {
+    setUnsaved((tasks) => tasks.filter((other) => other !== task))
+  }
+
+  function retry(task) {
+    discard(task)
+    add(task.title)
+  }
+
+  return (
+    <>
+      <form onSubmit={submit}>
+        <input ref={field} name="title" aria-label="Title" placeholder="Add a task" {...textInput} />
+        <button type="submit">Add</button>
+      </form>
+      {unsaved.map((task) => (
+        <p key={task.id} className="unsaved">
+          Not added: <b>{task.title}</b>
+          <button type="button" className="retry" onClick={() => retry(task)}>
+            Add again
+          </button>
+          <button type="button" className="discard" onClick={() => discard(task)}>
+            Discard
+          </button>
+        </p>
+      ))}
     </>
   )
 }

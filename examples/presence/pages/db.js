@@ -7,6 +7,8 @@ import { connect } from "durable-streams-cluster"
 import { connectStreamDB } from "durable-streams-cluster/stream-db"
 import { fetchBehindProxy, reportConnection } from "examples-shared"
 
+const REQUEST_TIMEOUT_MS = 10_000
+
 export const orgs = { acme: "Acme", globex: "Globex" }
 export const org = new URLSearchParams(location.search).get("org") ?? "acme"
 const token = `demo-${org}` // A real page would get its token when the user logs in.
@@ -22,7 +24,9 @@ const connection = connect({
   },
 })
 
-export async function request(method, path, body, signal) {
+/** Send a request once. After a timeout, it may still take effect, and its change then arrives in the stream. */
+export async function request(method, path, body, timeoutMs = REQUEST_TIMEOUT_MS) {
+  const signal = AbortSignal.timeout(timeoutMs)
   const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" }
   let response
   let result

@@ -19,7 +19,7 @@ async function sendHeartbeat() {
   if (task === undefined) return
   const name = sessionStorage.name?.trim() || "Me"
   try {
-    await request("PUT", `members/${me}`, { name, task }, AbortSignal.timeout(HEARTBEAT_INTERVAL_MS))
+    await request("PUT", `members/${me}`, { name, task }, HEARTBEAT_INTERVAL_MS)
     reportConnection("heartbeat", "connected")
   } catch {
     // The next heartbeat replaces this one. An idle read would take much longer to detect a lost network.
