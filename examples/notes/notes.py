@@ -32,16 +32,18 @@ PAUSE_S = float(os.environ.get("AGENT_PAUSE", "0.2"))
 log = logging.getLogger(__name__)
 
 AGENT_NAME = "Ada"
-QUESTION = re.compile(rf"^@{AGENT_NAME}\b.*\?$(?=\n(?!{AGENT_NAME}:))", re.MULTILINE)
-"""A question to the agent that is not directly followed by an answer."""
-ANSWERED_QUESTION = re.compile(rf"^@{AGENT_NAME}\b.*\?$(?=\n{AGENT_NAME}:)", re.MULTILINE)
+QUESTION = re.compile(rf"^(?P<text>@{AGENT_NAME}\b.*\?)[^\S\n]*$(?!\n{AGENT_NAME}:)", re.MULTILINE)
+"""A line with a question to the agent that is not directly followed by an answer."""
+UNFINISHED = " [unfinished]"
+"""The end of an answer until its last word is written, so that an answer stays labeled if anything cuts it off."""
+INITIAL_QUESTION = f"@{AGENT_NAME}, what is left to do?"
 INITIAL_TEXT = f"""\
 Summer party
 - [x] Ask who comes
 - [ ] Book the boat
 - [ ] Write the invitation
 
-@{AGENT_NAME}, what is left to do?
+{INITIAL_QUESTION}
 
 """
 
@@ -62,8 +64,9 @@ def byte_offset(notes: Text, index: int) -> int:
 def read_marks(notes: Text) -> dict[int, dict[str, Any]]:
     """Return the marks by their index in ``str(notes)``.
 
-    The agent marks the ``@`` of each question that it answers. A mark is a formatting attribute, so it is invisible in
-    the editor, moves with its character while others edit, and is deleted with it.
+    A mark is a set of formatting attributes on the ``@`` of a question, so it is invisible in the editor, moves with
+    its character while others edit, and is deleted with it. The page sets ``submitted`` to the question's text when the
+    user presses Enter. The agent sets ``question`` to the text that it answers, and ``id`` to identify that answer.
     """
     marks = {}
     index = 0
@@ -74,61 +77,61 @@ def read_marks(notes: Text) -> dict[int, dict[str, Any]]:
     return marks
 
 
-def mark_question(notes: Text, question: re.Match[str]) -> dict[str, str]:
-    """Mark a question as answered, and return the mark."""
-    mark = {"id": uuid.uuid4().hex, "question": question[0]}
-    start = byte_offset(notes, question.start())
-    notes.format(start, start + 1, mark)
-    return mark
+def set_mark(notes: Text, index: int, attributes: dict[str, str]) -> None:
+    """Add attributes to the mark of the question that starts at an index."""
+    start = byte_offset(notes, index)
+    notes.format(start, start + 1, attributes)
 
 
 def find_new_question(notes: Text) -> re.Match[str] | None:
-    """Return the first question that has no mark, or that was rewritten after it was marked."""
+    """Return the first question that was submitted with its current text, and has not been answered."""
     marks = read_marks(notes)
     for question in QUESTION.finditer(str(notes)):
-        if marks.get(question.start(), {}).get("question") != question[0]:
+        mark = marks.get(question.start(), {})
+        if mark.get("submitted") == question["text"] and mark.get("question") != question["text"]:
             return question
     return None
 
 
-def find_answer_end(notes: Text, mark: dict[str, str], answer: str) -> int | None:
+def find_answer_end(notes: Text, answer_id: str, answer: str) -> int | None:
     """Return the index after a partial answer, or None if a user has changed it or deleted its question."""
-    for start, attributes in read_marks(notes).items():
-        if attributes == mark:
+    for start, mark in read_marks(notes).items():
+        if mark.get("id") == answer_id:
             section = str(notes)[start:].partition(f"\n@{AGENT_NAME}")[0]
-            if answer in section:
-                return start + section.index(answer) + len(answer)
+            if answer + UNFINISHED in section:
+                return start + section.index(answer + UNFINISHED) + len(answer)
     return None
 
 
-def write(notes: Text, awareness: Awareness, index: int, text: str) -> None:
-    """Insert text, and show the agent's cursor after it."""
-    notes.insert(byte_offset(notes, index), text)
-    end = byte_offset(notes, index + len(text))
+def move_cursor(notes: Text, awareness: Awareness, index: int) -> None:
+    """Show the agent's cursor at an index."""
+    offset = byte_offset(notes, index)
     # pycrdt has no sticky index for the end of the text. Yjs denotes it by the text's name and a null item.
-    cursor = notes.sticky_index(end).to_json() if end < len(notes) else {"tname": "notes", "item": None}
+    cursor = notes.sticky_index(offset).to_json() if offset < len(notes) else {"tname": "notes", "item": None}
     awareness.set_local_state_field("cursor", {"anchor": cursor, "head": cursor})
 
 
 async def answer_question(notes: Text, awareness: Awareness, question: re.Match[str]) -> None:
     """Mark a question, and write the answer below it while others edit."""
-    mark = mark_question(notes, question)
+    answer_id = uuid.uuid4().hex
     answer = f"\n{AGENT_NAME}:"
-    write(notes, awareness, question.end(), answer)
-    async for word in generate_answer(question[0], question.string):
-        end = find_answer_end(notes, mark, answer)
+    notes.insert(byte_offset(notes, question.end()), answer + UNFINISHED)
+    set_mark(notes, question.start(), {"id": answer_id, "question": question["text"]})
+    move_cursor(notes, awareness, question.end() + len(answer))
+    async for word in generate_answer(question["text"], question.string):
+        end = find_answer_end(notes, answer_id, answer)
         if end is None:
             return
-        write(notes, awareness, end, word)
+        notes.insert(byte_offset(notes, end), word)
+        move_cursor(notes, awareness, end + len(word))
         answer += word
+    if end := find_answer_end(notes, answer_id, answer):
+        del notes[byte_offset(notes, end) : byte_offset(notes, end + len(UNFINISHED))]
+        move_cursor(notes, awareness, end)
 
 
 async def run_agent(notes: Text, awareness: Awareness) -> None:
     """Answer each question once, until cancelled."""
-    marks = read_marks(notes)
-    for answered in ANSWERED_QUESTION.finditer(str(notes)):  # A stored text can have answers without marks.
-        if answered.start() not in marks:
-            mark_question(notes, answered)
     changed = asyncio.Event()
     notes.observe(lambda _: changed.set())
     while True:
@@ -137,7 +140,7 @@ async def run_agent(notes: Text, awareness: Awareness) -> None:
             try:
                 await answer_question(notes, awareness, question)
             except Exception:  # A failed model call must not stop the agent.
-                log.exception("failed to answer question", extra={"fields": {"question": question[0]}})
+                log.exception("failed to answer question", extra={"fields": {"question": question["text"]}})
         await changed.wait()
 
 
@@ -151,6 +154,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
         await provider.wait_synced()
         if not str(notes):
             notes += INITIAL_TEXT
+            set_mark(notes, INITIAL_TEXT.index(INITIAL_QUESTION), {"submitted": INITIAL_QUESTION})
         agent_task = asyncio.create_task(run_agent(notes, awareness))
         yield
         agent_task.cancel()

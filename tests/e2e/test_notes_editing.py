@@ -16,9 +16,10 @@ from pycrdt import Awareness, Doc, Text
 from durable_streams_client.yjs import YjsDocument
 from tests.e2e import examples
 from tests.e2e.devtools import Tab, running_browser
-from tests.e2e.test_dashboard_example import kill_nodes
+from tests.e2e.test_ai_chat import save_screenshot
+from tests.e2e.test_dashboard_example import kill_nodes, run_kill_command
 from tests.e2e.test_notes import CTRL_MODIFIER, EDITOR_TEXT, contains_text, press_key, shows_cursor, type_text
-from tests.support.cluster_process import LocalCluster, free_base_port
+from tests.support.cluster_process import LocalCluster, free_base_port, wait_for_exit
 from tests.support.server_process import running
 
 pytestmark = pytest.mark.nightly(part="browser")
@@ -119,6 +120,46 @@ async def test_question_is_answered_once(tmp_path: Path, url: str) -> None:
         assert await read_text(tab) == "🎉\n@Ada, what?\nA remark\nAda: Nothing is left."
 
 
+async def test_question_above_other_lines_waits_for_enter(tmp_path: Path, url: str) -> None:
+    async with open_notes(tmp_path, url, "\nLast line") as tab:
+        await press_key(tab, "Home", 36, CTRL_MODIFIER)
+        await type_text(tab, "@Ada, what?")
+        assert await read_text(tab) == "@Ada, what?\nLast line"
+
+        await press_key(tab, "Home", 36, CTRL_MODIFIER)
+        await press_key(tab, "End", 35)
+        await type_text(tab, " And why?\n")
+        assert await read_text(tab) == "@Ada, what? And why?\nAda: Nothing is left.\n\nLast line"
+
+
+async def test_question_with_trailing_spaces_is_answered(tmp_path: Path, url: str) -> None:
+    async with open_notes(tmp_path, url, "🎉\n") as tab:
+        await type_text(tab, "@Ada, what?  \n")
+        assert await read_text(tab) == "🎉\n@Ada, what?  \nAda: Nothing is left."
+
+
+async def test_crash_marks_the_answer_and_keeps_submitted_questions(tmp_path: Path, example_dir: Path) -> None:
+    with examples.launch_example(example_dir, {}, f"--base-port={free_base_port(1)}") as (process, url):
+        async with open_notes(tmp_path, url, f"{TASK * 20}@Ada, what?\n") as tab:
+            await tab.wait_until(contains_text("Ada: 20 left: Buy"))
+            await asyncio.to_thread(wait_for_exit, [run_kill_command(process, "backend")])
+            await type_text(tab, "@Ada, and now?\n")
+            await tab.wait_until(f"{STATUS} === 'Saved'")
+            await save_screenshot(tab, "notes-crash")
+            assert re.search(r"Ada: 20 left: Buy.* \[unfinished\]\n", await tab.evaluate(EDITOR_TEXT))
+
+            process.write_stdin("\n")
+            await tab.wait_until(contains_text("@Ada, and now?\nAda: 20"))
+
+
+async def test_ctrl_c_during_an_answer_prints_no_traceback(tmp_path: Path, example_dir: Path) -> None:
+    with examples.launch_example(example_dir, {}, f"--base-port={free_base_port(1)}") as (process, url):
+        async with open_notes(tmp_path, url, f"{TASK * 5}@Ada, what?\n") as tab:
+            await tab.wait_until(contains_text("Ada: 5"))
+            errors = await asyncio.to_thread(examples.press_ctrl_c, process)
+    assert "Traceback" not in errors, errors
+
+
 async def test_stored_question_without_mark_is_not_answered_again() -> None:
     run_agent = runpy.run_path(str(examples.EXAMPLES / "notes" / "notes.py"))["run_agent"]
     doc: Doc[Any] = Doc()
@@ -127,7 +168,9 @@ async def test_stored_question_without_mark_is_not_answered_again() -> None:
     agent = asyncio.create_task(run_agent(notes, Awareness(doc)))
     await asyncio.sleep(0)  # The agent runs until it waits for a change.
     notes.insert(len("@Ada, old?"), "\n")
+    start = len(notes)
     notes += "@Ada, new?\n"
+    notes.format(start, start + 1, {"submitted": "@Ada, new?"})
     changed = asyncio.Event()
     notes.observe(lambda _: changed.set())
     await changed.wait()

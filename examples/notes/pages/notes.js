@@ -11,6 +11,7 @@ import { Awareness } from "y-protocols/awareness"
 import * as Y from "yjs"
 
 const doc = new Y.Doc()
+const notes = doc.getText("notes")
 const awareness = new Awareness(doc)
 const input = document.querySelector("input")
 sessionStorage.name ??= `Guest ${Math.ceil(Math.random() * 99)}`
@@ -47,15 +48,32 @@ const typeOverSelection = EditorView.domEventHandlers({
   },
 })
 
+// The agent cannot tell from the text whether a question is still being typed. Therefore, a line break that the user
+// enters after a line that starts with "@" marks that line as submitted.
+const submitOnEnter = EditorView.updateListener.of(({ transactions, changes, state }) => {
+  if (!transactions.some((transaction) => transaction.isUserEvent("input"))) return
+  changes.iterChangedRanges((_oldFrom, _oldTo, from, to) => {
+    for (let line = state.doc.lineAt(from); line.to < to; line = state.doc.line(line.number + 1)) {
+      if (line.text.startsWith("@")) notes.format(line.from, 1, { submitted: line.text.trimEnd() })
+    }
+  })
+})
+
 const access = new Compartment()
 let editor
 
 function createEditor() {
-  const notes = doc.getText("notes")
   const keys = keymap.of([...yUndoManagerKeymap, ...defaultKeymap])
   return new EditorView({
     doc: notes.toString(),
-    extensions: [keys, typeOverSelection, access.of([]), EditorView.lineWrapping, yCollab(notes, awareness)],
+    extensions: [
+      keys,
+      typeOverSelection,
+      submitOnEnter,
+      access.of([]),
+      EditorView.lineWrapping,
+      yCollab(notes, awareness),
+    ],
     parent: document.querySelector("main"),
   })
 }
