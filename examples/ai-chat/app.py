@@ -15,7 +15,7 @@ from urllib.parse import unquote
 from fastapi import Body, Cookie, Depends, FastAPI, Header, HTTPException, Request, Response
 from fastapi.responses import FileResponse, JSONResponse, PlainTextResponse
 from fastapi.staticfiles import StaticFiles
-from openai import AsyncOpenAI
+from openai import APIConnectionError, APIStatusError, AsyncOpenAI
 
 from durable_streams_client import (
     Client,
@@ -26,6 +26,7 @@ from durable_streams_client import (
     StreamNotFoundError,
     Tls,
     UnavailableError,
+    UnsupportedPartError,
     WorkItem,
     tenant_prefix,
     tokens,
@@ -47,6 +48,11 @@ SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
 RETRY_DELAY_S = int(os.environ.get("CHAT_RETRY_DELAY", "20"))
 PREFIXES = ["tenants/", "logins/", "deleted/", "answer-jobs/", "wakes/"]
+PROVIDER_ERRORS = {
+    401: "The model provider has rejected the API key. Check OPENAI_API_KEY.",
+    404: "The model provider does not have this model. Check OPENAI_MODEL and OPENAI_BASE_URL.",
+    429: "The model provider's rate limit or quota is exceeded.",
+}
 # A purge must end before a login reopens the account. With several processes, give each new account a new ID instead.
 ACCOUNT_LOCKS: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -79,10 +85,25 @@ async def purge_if_deleted(user: str) -> bool:
 async def generate(context: GenerateContext) -> AsyncIterator[Any]:
     if await purge_if_deleted(context.user):
         return
+    # After a regeneration or a continuation, the answer's owner need not be the question's author.
+    yield {"type": "message-metadata", "messageMetadata": {"owner": context.user}}
     model: AsyncOpenAI = app.state.model
     call = model.chat.completions.create(model=MODEL, messages=chat_completions_prompt(context.messages), stream=True)
     async for chunk in ui_message_chunks(call):
         yield chunk
+
+
+def format_error(error: Exception) -> str:
+    """Return the text that pages show for a failed answer. The provider's own text can contain a part of the key."""
+    match error:
+        case APIStatusError(status_code=status):
+            return PROVIDER_ERRORS.get(status, f"The model provider has responded with status {status}.")
+        case APIConnectionError():
+            return "The connection to the model provider has failed. Check OPENAI_BASE_URL."
+        case UnsupportedPartError():
+            return str(error)
+        case _:
+            return "The answer was interrupted."
 
 
 async def run_task(work: WorkItem) -> None:
@@ -111,7 +132,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
         connect() as client,
         AsyncOpenAI() as model,
         # The short lease shows a killed backend quickly. Keep the default in production, where pauses are more common.
-        AiSdkChats(client, drain_timeout_s=2, lease_duration_s=5) as chats,
+        AiSdkChats(client, drain_timeout_s=2, lease_duration_s=5, format_error=format_error) as chats,
         asyncio.TaskGroup() as group,
     ):
         app.state.client = client

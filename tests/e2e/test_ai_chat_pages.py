@@ -1,5 +1,6 @@
 """Browser tests of the pages of ``examples/ai-chat``: outages, input, the team chat and deletion. They use one node."""
 
+import asyncio
 import contextlib
 import json
 from collections.abc import AsyncIterator, Iterator
@@ -12,6 +13,7 @@ from tests.e2e import examples
 from tests.e2e.devtools import TIMEOUT_S, Browser, Tab
 from tests.e2e.test_ai_chat import (
     ANSWER_LENGTH,
+    ANSWERS,
     BANNER,
     ERRORS,
     IS_IDLE,
@@ -31,16 +33,20 @@ from tests.e2e.test_ai_chat import (
     load,
     log_in,
     logged_in,
+    save_screenshot,
     send_message,
     submit,
     texts,
 )
 from tests.support.cluster_process import free_base_port
+from tests.support.fake_llm import raw_response, running_llm
 
 pytestmark = pytest.mark.nightly(part="browser")
 
 AUTHORS = texts(".author")
 DELIVERIES = texts(".delivery")
+BUTTONS = texts("footer form button")
+SCRIPTED_MODEL = {"CHAT_PAUSE": "0.02", "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
 OUTAGES = {
     "network": "Promise.reject(new TypeError('Failed to fetch'))",
     "proxy-404": "Promise.resolve(new Response('404 page not found', { status: 404 }))",
@@ -50,11 +56,14 @@ OUTAGES = {
 
 
 @pytest.fixture(scope="module")
-def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return examples.build_example("ai-chat", tmp_path_factory.mktemp("examples"))
+
+
+@pytest.fixture(scope="module")
+def url(example_dir: Path) -> Iterator[str]:
     """Serve the example, and yield its URL."""
-    example_dir = examples.build_example("ai-chat", tmp_path_factory.mktemp("examples"))
-    env = {"CHAT_PAUSE": "0.02", "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
-    with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
+    with examples.launch_example(example_dir, SCRIPTED_MODEL, f"--base-port={free_base_port(1)}") as (_, url):
         yield url
 
 
@@ -68,6 +77,27 @@ async def as_alice(url: str, directory: Path) -> AsyncIterator[tuple[Browser, Ta
         async with httpx.AsyncClient(base_url=url, timeout=TIMEOUT_S) as client:
             await client.post("/api/login", json={"user": "alice", "password": PASSWORDS["alice"]})
             (await client.post("/api/delete-account")).raise_for_status()
+
+
+@contextlib.asynccontextmanager
+async def in_team_chat(url: str, directory: Path) -> AsyncIterator[tuple[Tab, Tab]]:
+    """Yield the tabs of Alice and Bob during a long answer to Alice. Afterwards, delete the team chat."""
+    async with logged_in(url, "alice", directory) as (_, alice), logged_in(url, "bob", directory) as (_, bob):
+        for member in (alice, bob):
+            await load(member, f"{url}/?team")
+        await send_message(alice, LONG_QUESTION)
+        try:
+            await expect_growth(bob, ANSWER_LENGTH)
+            yield alice, bob
+        finally:
+            await fetch_status(alice, "/api/team/chat/general", method="DELETE")
+
+
+async def send_during_answer(tab: Tab, text: str) -> None:
+    await tab.evaluate("document.querySelector('footer input').focus()")
+    await tab.call("Input.insertText", text=text)
+    await click(tab, "footer .primary")
+    await expect(tab, DELIVERIES, ["Waiting to be sent…"])
 
 
 async def begin_outage(tab: Tab, result: str) -> None:
@@ -192,9 +222,7 @@ async def test_team_shares_one_chat_with_authors(url: str, tmp_path: Path) -> No
         await send_message(tab, questions[0])
         await expect_growth(bob, ANSWER_LENGTH)
 
-        await bob.evaluate("document.querySelector('footer input').focus()")
-        await bob.call("Input.insertText", text=questions[1])
-        await click(bob, "footer .primary")
+        await send_during_answer(bob, questions[1])
         await expect_growth(bob, ANSWER_LENGTH)
         assert await bob.evaluate(DELIVERIES) == ["Waiting to be sent…"]
         await click(tab, "footer form button")
@@ -219,3 +247,95 @@ async def test_team_shares_one_chat_with_authors(url: str, tmp_path: Path) -> No
         await confirm(bob, ".delete-chat")
         for member in (tab, bob):
             await expect(member, f"[{QUESTIONS}, {ERRORS}]", [[], []])
+
+
+async def test_member_with_unsent_question_can_stop_the_answer(url: str, tmp_path: Path) -> None:
+    async with in_team_chat(url, tmp_path) as (alice, bob):
+        await send_during_answer(bob, QUESTION)
+        await click(bob, "footer form button")  # The first Stop ends only the wait.
+        await expect(bob, DELIVERIES, ["Not sent"])
+        await save_screenshot(bob, "unsent")
+        assert await bob.evaluate(BUTTONS) == ["Stop", "Send"]
+        await click(bob, "footer form button")
+        for member in (alice, bob):
+            await expect(member, BUTTONS, ["Send"])
+
+        await send_message(alice, LONG_QUESTION)
+        await expect(bob, f"[{ANSWERS}.length, {BUTTONS}]", [2, ["Stop", "Send"]])
+        await click(bob, "footer form button")
+        await expect(alice, BUTTONS, ["Send"])
+        await expect(bob, f"[{QUESTIONS}.at(-1), {DELIVERIES}]", [QUESTION, ["Not sent"]])
+
+
+@pytest.mark.parametrize("cause", ["stop", "deletion"])
+async def test_discarded_question_is_never_sent(url: str, tmp_path: Path, cause: str) -> None:
+    async with in_team_chat(url, tmp_path) as (alice, bob):
+        await send_during_answer(bob, "Discard me")
+        if cause == "stop":
+            await click(bob, "footer form button")
+        else:
+            await fetch_status(alice, "/api/team/chat/general", method="DELETE")
+        await expect(bob, DELIVERIES, ["Not sent"])
+        assert await bob.evaluate(texts(".discard")) == ["Discard"]
+        await click(bob, ".discard")
+        if cause == "deletion":
+            await expect(bob, f"[{QUESTIONS}, {ERRORS}]", [[], []])
+            await send_message(alice, LONG_QUESTION)
+        await expect(bob, f"[{QUESTIONS}, {ERRORS}, {BUTTONS}]", [[LONG_QUESTION], [], ["Stop", "Send"]])
+
+        await send_during_answer(bob, QUESTION)
+        await click(alice, "footer form button")
+        await expect_answer(alice, [LONG_QUESTION, QUESTION])
+
+
+async def test_regenerated_answer_belongs_to_the_member_who_requested_it(url: str, tmp_path: Path) -> None:
+    async with in_team_chat(url, tmp_path) as (alice, bob):
+        await click(alice, "footer form button")
+        for member in (alice, bob):
+            await expect(member, BUTTONS, ["Send"])
+        await click(bob, ".regenerate")
+        await alice.wait_until(f"!({IS_IDLE})")
+        for member in (alice, bob):
+            await expect_growth(member, ANSWER_LENGTH)
+        assert [await member.evaluate(BUTTONS) for member in (alice, bob)] == [["Stop", "Send"], ["Stop"]]
+        await load(alice)
+        await expect(alice, BUTTONS, ["Stop", "Send"])
+
+
+async def test_task_on_dead_connection_fails_and_keeps_its_text(url: str, tmp_path: Path) -> None:
+    async with as_alice(url, tmp_path) as (_, tab):
+        await tab.call("Fetch.enable", patterns=[{"urlPattern": "*/api/tasks"}])  # The request is never resumed.
+        await submit(tab, ".agent form", text=QUESTION)
+        await tab.wait_until(f"{ERRORS}.some((text) => text.includes('Cannot queue the task'))")
+        assert await tab.evaluate("document.querySelector('.agent input:read-write').value") == QUESTION
+
+
+async def test_refusal_by_provider_is_explained_without_its_text(example_dir: Path, tmp_path: Path) -> None:
+    body = json.dumps({"error": {"message": "Incorrect API key provided: sk-secret"}}).encode()
+    explanations = {401: "OPENAI_API_KEY", 404: "OPENAI_MODEL", 429: "quota", 400: "status 400"}
+    headers = [("content-type", "application/json"), ("x-should-retry", "false")]
+    async with running_llm() as model:
+        env = {"OPENAI_API_KEY": "sk-secret", "OPENAI_BASE_URL": f"{model.url}/3/v1", "CHAT_RETRY_DELAY": "600"}
+        with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
+            async with logged_in(url, "bob", tmp_path) as (_, tab):
+                for count, (status, explanation) in enumerate(explanations.items(), 1):
+                    # The worker makes its first attempt at once.
+                    model.raw_responses = [raw_response(status, headers, body)] * 2
+                    await load(tab, f"{url}/?chat={status}")
+                    await send_message(tab, QUESTION)
+                    await tab.wait_until(f"{texts('.run.failed')}.length === {2 * count}")
+                    await load(tab)
+                    await tab.wait_until(f"{ERRORS}.length > 0")
+                    await save_screenshot(tab, f"provider-{status}")
+                    assert explanation in (await tab.evaluate(ERRORS))[0]
+                    assert "sk-secret" not in json.dumps(await fetch_json(tab, f"/api/chat/{status}"))
+
+
+async def test_ctrl_c_during_an_answer_prints_no_traceback(example_dir: Path, tmp_path: Path) -> None:
+    with examples.launch_example(example_dir, SCRIPTED_MODEL, f"--base-port={free_base_port(1)}") as (process, url):
+        async with logged_in(url, "bob", tmp_path) as (_, tab):
+            await submit(tab, ".agent form", text=LONG_QUESTION)
+            await send_message(tab, LONG_QUESTION)
+            await expect_growth(tab, ANSWER_LENGTH)
+            errors = await asyncio.to_thread(examples.press_ctrl_c, process)
+    assert "Traceback" not in errors, errors

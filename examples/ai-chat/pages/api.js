@@ -2,6 +2,7 @@
 import { loadJson } from "examples-shared"
 
 const OUTAGE_TEXT = "The request failed during an outage. Try again."
+const SEND_TIMEOUT_MS = 20_000
 
 let isDeletingAccount = false
 
@@ -35,7 +36,8 @@ export function describeChatError(error) {
 /** Send a change once. A retry could apply it twice, so the user decides. */
 async function send(method, path, body) {
   const headers = { ...userHeaders, "Content-Type": "application/json" }
-  const response = await fetch(`/api${path}`, { method, headers, body: JSON.stringify(body) }).catch(() => null)
+  const options = { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(SEND_TIMEOUT_MS) }
+  const response = await fetch(`/api${path}`, options).catch(() => null)
   if (!response || isOutage(response.status)) {
     loadJson("/api/session").catch(() => {}) // This shows the banner until the backend responds, even with a refusal.
     throw new Error(OUTAGE_TEXT)

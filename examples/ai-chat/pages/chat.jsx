@@ -1,36 +1,50 @@
 // One chat. It talks only to the backend.
-import { useChat } from "@ai-sdk/react"
+import { Chat, useChat } from "@ai-sdk/react"
 import { generateId } from "ai"
+import { createChat } from "durable-streams-cluster/ai-sdk"
 import { isRefusal, reportConnection, textInput } from "examples-shared"
 import { useEffect, useState } from "react"
-import { describeChatError, remove } from "./api.js"
+import { describeChatError, remove, userHeaders } from "./api.js"
 
 const SUGGESTIONS = ["Will this answer survive a reload?", "Give me a long answer", "Please fail halfway"]
 
-export function Conversation({ chat, user, isTeam }) {
+export function Conversation({ chatId, user, isTeam }) {
+  const options = { id: chatId, api: isTeam ? "/api/team/chat" : "/api/chat", headers: userHeaders }
+  const [chat, setChat] = useState(() => createChat(Chat, options))
   const [connection, setConnection] = useState("loading")
   useEffect(() => chat.connect(setConnection), [chat])
   const { messages, sendMessage, regenerate, stop, status, error } = useChat({ chat })
   const isBusy = status === "submitted" || status === "streaming"
   const hasFailed = messages.at(-1)?.metadata?.responseStatus === "failed"
   const isOffline = connection === "reconnecting" || (connection === "loading" && error !== undefined)
-  useEffect(() => reportConnection(chat, isOffline ? "reconnecting" : "connected"), [chat, isOffline])
+  useEffect(() => reportConnection("chat", isOffline ? "reconnecting" : "connected"), [isOffline])
 
   // The backend stores a question together with the start of its answer, so an answer confirms all earlier questions.
-  const [unsentIds, setUnsentIds] = useState([])
+  const [pendingIds, setPendingIds] = useState([])
   const last = messages.at(-1)
   useEffect(() => {
-    if (last?.role === "assistant") setUnsentIds([])
+    if (last?.role === "assistant") setPendingIds([])
   }, [last?.id, last?.role])
-  const hasUnsent = unsentIds.includes(last?.id)
+  const answerIndex = messages.findLastIndex(({ role }) => role === "assistant")
+  const unsent = messages.slice(answerIndex + 1).filter(({ id }) => pendingIds.includes(id))
+  const hasUnsent = unsent.length > 0
 
-  // During the answer to another member, `createChat` lets a question wait for its turn.
-  const lastAuthor = messages.findLast(({ role }) => role === "user")?.metadata?.author
-  const canSend = !isBusy || (isTeam && lastAuthor !== user)
+  // An unsent question keeps the status at `error`, even while an answer is running or is about to be retried.
+  const answerStatus = messages[answerIndex]?.metadata?.responseStatus
+  const canStop = isBusy || (hasUnsent && ["streaming", "failed"].includes(answerStatus))
+
+  // During another member's answer, `createChat` lets a question wait for its turn.
+  const owner = last?.metadata?.owner ?? user
+  const canSend = !isBusy || owner !== user
+
+  /** Remove the unsent questions. Unlike `setMessages`, a new `Chat` also forgets their failure. */
+  function discardUnsent() {
+    setChat(createChat(Chat, { ...options, messages: messages.filter((message) => !unsent.includes(message)) }))
+  }
 
   async function ask(text) {
     const id = generateId()
-    setUnsentIds([...unsentIds, id])
+    setPendingIds([...pendingIds, id])
     await sendMessage({ id, parts: [{ type: "text", text }], metadata: isTeam ? { author: user } : undefined })
   }
 
@@ -46,7 +60,7 @@ export function Conversation({ chat, user, isTeam }) {
 
   return (
     <main>
-      <Header chatId={chat.id} isTeam={isTeam} isEmpty={messages.length === 0} />
+      <Header chatId={chatId} isTeam={isTeam} isEmpty={messages.length === 0} />
       <div className="scroller">
         {messages.length === 0 && connection !== "loading" && !error ? (
           <Welcome isTeam={isTeam} />
@@ -54,7 +68,7 @@ export function Conversation({ chat, user, isTeam }) {
           <section>
             {connection === "loading" && <p role="status">Loading…</p>}
             {messages.map((message) => (
-              <Message key={message.id} message={message} isUnsent={unsentIds.includes(message.id)} isBusy={isBusy} />
+              <Message key={message.id} message={message} isUnsent={unsent.includes(message)} isBusy={isBusy} />
             ))}
             {error && !isOffline && <p role="alert">{describeChatError(error)}</p>}
             {/* The backend's worker continues a failed answer unless the user stops it. */}
@@ -73,6 +87,11 @@ export function Conversation({ chat, user, isTeam }) {
                 {hasUnsent ? "Send again" : "Regenerate"}
               </button>
             )}
+            {hasUnsent && !isBusy && (
+              <button type="button" className="discard" onClick={discardUnsent}>
+                Discard
+              </button>
+            )}
           </section>
         )}
       </div>
@@ -88,7 +107,7 @@ export function Conversation({ chat, user, isTeam }) {
         )}
         <form className="composer" onSubmit={submit}>
           <input name="text" placeholder="Send a message" aria-label="Message" {...textInput} autoFocus />
-          {isBusy && (
+          {canStop && (
             <button type="button" onClick={stop}>
               Stop
             </button>

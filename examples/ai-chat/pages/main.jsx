@@ -1,11 +1,9 @@
 // The layout and the chat list. A private chat's URL is /?chat=ID, and the team chat's is /?team.
-import { Chat } from "@ai-sdk/react"
 import { generateId } from "ai"
-import { createChat } from "durable-streams-cluster/ai-sdk"
 import { ignoreDoubleClicks } from "examples-shared"
 import { useEffect, useState } from "react"
 import { createRoot } from "react-dom/client"
-import { deleteAccount, get, loadSession, pageUrl, post, userHeaders } from "./api.js"
+import { deleteAccount, get, loadSession, pageUrl, post } from "./api.js"
 import { Conversation } from "./chat.jsx"
 import { Dashboard } from "./dashboard.jsx"
 import { Login } from "./login.jsx"
@@ -51,7 +49,7 @@ function Sidebar({ session, chats, currentId, isTeam }) {
   )
 }
 
-function App({ session, chat, isTeam }) {
+function App({ session, chatId, isTeam }) {
   const [chats, setChats] = useState([])
   useEffect(() => {
     async function refresh() {
@@ -62,8 +60,8 @@ function App({ session, chat, isTeam }) {
   }, [])
   return (
     <>
-      <Sidebar session={session} chats={chats} currentId={chat.id} isTeam={isTeam} />
-      <Conversation chat={chat} user={session.user} isTeam={isTeam} />
+      <Sidebar session={session} chats={chats} currentId={chatId} isTeam={isTeam} />
+      <Conversation chatId={chatId} user={session.user} isTeam={isTeam} />
       <Dashboard session={session} chats={chats} />
     </>
   )
@@ -73,13 +71,10 @@ async function loadPage() {
   const query = new URLSearchParams(location.search)
   if (query.has("login")) return <Login />
   const session = await loadSession()
-  if (query.has("team")) {
-    const chat = createChat(Chat, { id: "general", api: "/api/team/chat", headers: userHeaders })
-    return <App session={session} chat={chat} isTeam />
-  }
+  if (query.has("team")) return <App session={session} chatId="general" isTeam />
   const id = query.get("chat") || `${Date.now()}-${generateId()}` // The dashboard needs IDs that sort by time.
   history.replaceState(null, "", pageUrl(id))
-  return <App session={session} chat={createChat(Chat, { id, headers: userHeaders })} />
+  return <App session={session} chatId={id} />
 }
 
 ignoreDoubleClicks()
