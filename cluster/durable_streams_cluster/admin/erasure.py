@@ -22,7 +22,7 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.service.background import EXPIRY_ENTRIES_PER_ROUND, INTERVAL_S
 from durable_streams_cluster.service.expiry import NEW_LEADER_GRACE_MS
-from durable_streams_cluster.storage.data_dir import ERASED_FILE, write_file_atomic
+from durable_streams_cluster.storage.data_dir import ERASED_FILE, read_creation_time_ms, write_file_atomic
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.streams.commands import Purge
 from durable_streams_cluster.telemetry.metrics import Metric, gauge
@@ -82,7 +82,7 @@ class Eraser:
             self._last = _Cycle(0)
         except FileNotFoundError:
             # Count from the creation of the directory, so that restarts cannot postpone the first cycle.
-            self._last = _Cycle(int((directory / "format").stat().st_mtime * 1000))
+            self._last = _Cycle(read_creation_time_ms(directory))
 
     def status(self) -> ErasureStatus:
         """Return the last completed purge and the progress of the running cycle."""

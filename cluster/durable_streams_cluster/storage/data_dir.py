@@ -100,7 +100,7 @@ class DataDir:
             if not (directory.path / "format").exists():
                 # The purge number of an earlier store would make this one report purges that it has not run.
                 (directory.path / ERASED_FILE).unlink(missing_ok=True)
-                _write_format(directory.path / "format", SUPPORTED_FORMATS[0])
+                write_file_atomic(directory.path / "format", _encode_format(SUPPORTED_FORMATS[0]))
         except OSError as error:
             directory.close()
             raise StorageError(_describe_error(directory.path, error)) from error
@@ -250,11 +250,20 @@ def record_feature_level(directory: Path, level: int) -> None:
     """
     path = directory / "format"
     if level > int(_parse_format(path.read_bytes())):
-        _write_format(path, level)
+        write_file_atomic(path, _encode_format(level), modified_ns=path.stat().st_mtime_ns)
 
 
-def _write_format(path: Path, version: int) -> None:
-    write_file_atomic(path, json.dumps({"format": version, "comment": _COMMENT}).encode() + b"\n")
+def read_creation_time_ms(directory: Path) -> int:
+    """Return the wall time at which the store was created. The file ``format`` keeps it as its modification time.
+
+    Raises:
+        OSError: The file is missing.
+    """
+    return (directory / "format").stat().st_mtime_ns // 1_000_000
+
+
+def _encode_format(version: int) -> bytes:
+    return json.dumps({"format": version, "comment": _COMMENT}).encode() + b"\n"
 
 
 def _parse_format(text: bytes) -> int | str:
@@ -318,8 +327,8 @@ def sync_directory(path: Path) -> None:
         fsync_directory(path)
 
 
-def write_file_atomic(path: Path, content: bytes) -> None:
-    """Create or replace a small file atomically and durably.
+def write_file_atomic(path: Path, content: bytes, *, modified_ns: int | None = None) -> None:
+    """Create or replace a small file atomically and durably. Its modification time defaults to the current time.
 
     Raises:
         OSError: The file cannot be written, synced or renamed.
@@ -327,6 +336,9 @@ def write_file_atomic(path: Path, content: bytes) -> None:
     delete_temporary_files(path)
     with annotate_errors(path), open_atomic(path) as file:
         file.write(content)
+        if modified_ns is not None:
+            file.flush()
+            os.utime(file.fileno(), ns=(modified_ns, modified_ns))
 
 
 def _check_not_symlink(path: Path) -> None:

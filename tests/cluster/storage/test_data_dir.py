@@ -262,3 +262,11 @@ def test_refuses_symbolic_link_at_file_that_is_overwritten(tmp_path: Path, name:
     with pytest.raises(StorageError, match=f"data/{name}.*remove the symbolic link"):
         DataDir.open(directory)
     assert target.read_text() == "unchanged"
+
+
+def test_new_feature_level_keeps_creation_time(tmp_path):
+    DataDir.open(tmp_path).close()
+    os.utime(tmp_path / "format", (1000, 1000))
+    data_dir.record_feature_level(tmp_path, FEATURE_LEVEL)
+    assert json.loads((tmp_path / "format").read_text())["format"] == FEATURE_LEVEL
+    assert data_dir.read_creation_time_ms(tmp_path) == 1_000_000
