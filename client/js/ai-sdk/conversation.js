@@ -201,6 +201,16 @@ export class Conversation {
   }
 
   /**
+   * Return whether the page ends with the last stored answer, and has tool answers for it that are not stored.
+   * @param {UIMessage[]} page
+   */
+  hasUnsentToolAnswers(page) {
+    const last = page.at(-1);
+    if (!last || !this.answer || !isSameVersion(last, this.answer)) return false;
+    return !this.#versions.isUnchanged(last);
+  }
+
+  /**
    * Return whether the page's only change is that it ends with unsent questions.
    * @param {UIMessage[]} page
    */

@@ -428,11 +428,13 @@ export class Synchronizer {
   }
 
   /**
-   * End a failure after a change of the stored chat. Tell the user if that has discarded a failed edit or approval.
+   * End a failure after a change of the stored chat, unless the page still has something to send.
+   * Tell the user if the change has discarded a failed edit or approval.
    * @param {RequestValidity} validity
    */
   #reviewFailure(validity) {
     if (!this.#failure || this.#conversation.findUnsentQuestions(this.#page).length > 0) return;
+    if (validity === "applicable" && this.#conversation.hasUnsentToolAnswers(this.#page)) return;
     const { kind, newAnswerId = "" } = this.#failure;
     this.#failure = undefined;
     if (validity !== "conflicting" || kind === "conflict") return;
