@@ -12,8 +12,9 @@ import { listShown, MESSAGE_START_TYPES } from "./events.js";
  * @typedef {object} View
  * @property {number} shownAtMs
  * @property {string} responseId The latest response in it.
- * @property {Set<string>} refusedIds The messages of the requests from this view whose changes later requests omit:
- *   those that the backend has refused, and failed regenerations.
+ * @property {Set<string>} refusedIds The messages of the requests from this view that the backend has refused.
+ * @property {{sentIds: Set<string>, removedIds: string[]}} [failedRegeneration] The latest regeneration from this view
+ *   that has failed for a temporary reason.
  */
 
 export class DisplayLog {

@@ -253,6 +253,20 @@ export class Session {
   }
 
   /**
+   * Return the messages of the earlier requests from the same view whose changes a request must omit.
+   * These are the refused requests, and a failed regeneration unless the user has since removed or edited more.
+   * @param {Message[]} messages
+   * @param {Proof} proof
+   */
+  #findOmittedIds(messages, { view, removedIds }) {
+    const { refusedIds, failedRegeneration } = view;
+    if (!failedRegeneration) return refusedIds;
+    const laterRemovedIds = removedIds.filter((id) => !failedRegeneration.removedIds.includes(id));
+    if (this.#changesStored(messages, laterRemovedIds)) return refusedIds;
+    return new Set([...refusedIds, ...failedRegeneration.sentIds]);
+  }
+
+  /**
    * Return the outcome of a request that a late client tool may have caused, or `undefined` to send it.
    * Such a request repeats a stored question and removes no answer.
    *
@@ -291,10 +305,11 @@ export class Session {
     const { runId, clientTools: tools, resume } = run;
     const last = messages.at(-1);
     const isQuestion = last?.role === "user";
-    const showsRefusedChange = view.refusedIds.size > 0;
+    const omittedIds = this.#findOmittedIds(messages, proof);
+    const showsOmittedChange = omittedIds.size > 0;
     let change = { messages, removedIds, lastResponseId: view.responseId };
-    if (showsRefusedChange && isQuestion && !view.refusedIds.has(last.id)) {
-      const added = messages.filter(({ id }) => !view.refusedIds.has(id));
+    if (showsOmittedChange && isQuestion && !omittedIds.has(last.id)) {
+      const added = messages.filter(({ id }) => !omittedIds.has(id));
       change = { messages: added, removedIds: [], lastResponseId: "" };
     }
     change.messages = change.messages.map((message) => this.#answers.omitStoredParts(message));
@@ -319,10 +334,11 @@ export class Session {
       if (isTemporary(error)) {
         const recovered = await this.#recover(runId);
         if (recovered) return recovered;
-        // The next question must not remove the answer that a regeneration has failed to replace.
-        if (!this.#isRegeneration(messages, proof)) {
-          return { state: isQuestion && !showsRefusedChange ? "retryable" : "failed", error };
+        if (this.#isRegeneration(messages, proof)) {
+          view.failedRegeneration = { sentIds: new Set(messages.map(({ id }) => id)), removedIds };
+          return { state: "failed", error };
         }
+        return { state: isQuestion && !showsOmittedChange ? "retryable" : "failed", error };
       }
       // Every open page of the user executes a client tool, and the backend accepts only the first result.
       const isConflict = isChatBusy(error) || (error instanceof ReadError && error.status === 409);

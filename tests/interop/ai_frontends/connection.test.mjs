@@ -102,6 +102,20 @@ for (const moment of ["during", "after"]) {
   });
 }
 
+test("an edit after a failed regeneration replaces its question", async (t) => {
+  const app = new Application(t);
+  const texts = await app.seed(2);
+  const network = new Network();
+  const page = await app.open("chat", {}, network.send);
+  network.isOnline = false;
+  await page.reload();
+  page.setMessagesManually(page.getMessages().slice(0, 2));
+  await page.sendMessage("text");
+  network.isOnline = true;
+  await page.reload();
+  await waitForText([page, await app.open()], [...texts.slice(0, 2), "text", "An answer"]);
+});
+
 test("a question that overtakes a failing regeneration keeps the answer", async (t) => {
   const app = new Application(t);
   const texts = await app.seed(2);
