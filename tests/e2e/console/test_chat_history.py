@@ -97,6 +97,14 @@ def test_tanstack_text_continues_after_tool_call(console, backend):
     expect_history(open_response(console, page, "sessions/c"), page, ["Q", "Before", "{}", "After"])
 
 
+def test_tanstack_call_has_its_final_input(console, backend):
+    page = Page(backend, "tanstack")
+    *call, end = ag_ui.tool_call("search")
+    script = ag_ui.run(*call, end | {"input": {"city": "Oslo"}}, ag_ui.tool_result("Found"))
+    page.complete("c", [page.question("Q")], script=script)
+    expect_history(open_response(console, page, "sessions/c"), page, ["Q", '{"city":"Oslo"}'])
+
+
 def test_tanstack_chat_has_its_text_once_before_and_after_trim(console, backend):
     page = Page(backend, "tanstack")
     page.complete("c", [page.question("Q1")], script=page.answer("A1"), runId=new_id())

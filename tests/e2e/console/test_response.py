@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.e2e.console.harness import Console, Deployment, expect
-from tests.e2e.console.test_viewer import MIB, Stream, Viewer
+from tests.e2e.console.test_viewer import MIB, Stream, Viewer, change
 
 if TYPE_CHECKING:
     from playwright.sync_api import Locator
@@ -124,7 +124,7 @@ def test_has_tab_however_many_chunks_follow_the_text(console, open_deployment, p
     append_chunks(stream, [*data[:400], delta("Answer")])
     append_chunks(stream, data[:400], 1)
     append_chunks(stream, data, 1000)
-    append_chunks(stream, data[:301], 1)
+    append_chunks(stream, [change("upsert", "row", 1)] * 301, 1)
     expect_parts(select_response(Viewer(console.open(open_deployment, stream.route))), [("Text", "Answer")])
 
 

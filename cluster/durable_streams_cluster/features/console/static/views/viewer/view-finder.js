@@ -10,7 +10,8 @@ const CHUNK_LINE = /^(\{|data:|: )/m;
 /** A finder that reports each view for which a stream has content. */
 export class ViewFinder {
   #options;
-  #found = new Set();
+  /** @type {Set<"table" | "response">} */
+  #missingViews;
   #searchedPages = new WeakSet();
   #hasSearchedHistory = false;
 
@@ -23,28 +24,29 @@ export class ViewFinder {
    */
   constructor(options) {
     this.#options = options;
+    this.#missingViews = new Set(options.isJson ? ["table", "response"] : ["response"]);
   }
 
-  /** Search the loaded pages. If the first ones have no view, search the history that the views would read. */
+  /** Search the loaded pages. After the first ones, also search the history that the views would read. */
   search(pages) {
     for (const page of pages) this.#searchPage(page);
     if (this.#hasSearchedHistory) return;
     this.#hasSearchedHistory = true;
     const [first] = pages;
     const mayHaveChunks = this.#options.isJson || CHUNK_LINE.test(new TextDecoder().decode(first.bytes));
-    if (this.#found.size === 0 && mayHaveChunks) this.#searchHistory(first);
+    if (this.#missingViews.size > 0 && mayHaveChunks) this.#searchHistory(first);
   }
 
   #searchPage(page) {
     if (this.#searchedPages.has(page)) return;
     this.#searchedPages.add(page);
     const { isJson } = this.#options;
-    if (isJson && !this.#found.has("table") && hasChangeEvents(page)) this.#report("table");
-    if (!this.#found.has("response") && hasResponseChunks(page, isJson)) this.#report("response");
+    if (this.#missingViews.has("table") && hasChangeEvents(page)) this.#report("table");
+    if (this.#missingViews.has("response") && hasResponseChunks(page, isJson)) this.#report("response");
   }
 
   #report(view) {
-    this.#found.add(view);
+    this.#missingViews.delete(view);
     this.#options.onFound(view);
   }
 
@@ -54,7 +56,7 @@ export class ViewFinder {
       try {
         for await (const page of reader.readOlder(newestPage, signal)) {
           this.#searchPage(page);
-          if (this.#found.size > 0) break;
+          if (this.#missingViews.size === 0) break;
         }
         return;
       } catch (error) {

@@ -139,7 +139,7 @@ export class AgUiBuilder {
     this.#runIds.delete(runId);
     if (this.#runIds.size > 0) return;
     const answer = this.#answer;
-    if (answer?.parts.length && answer.parts.every((part) => part.label === "Text" && part.isBlank)) {
+    if (answer?.parts.length && answer.parts.every((part) => part.label === "Text" && !part.text.trim())) {
       answer.remove();
       this.#messages.splice(this.#messages.lastIndexOf(answer), 1);
     }
@@ -182,7 +182,8 @@ export class AgUiBuilder {
     call.isOpen = false;
     const { args, input } = { ...event.metadata?.tanstack, ...event };
     call.part.replace(args);
-    if (call.part.isBlank) call.part.replace(JSON.stringify(input));
+    const inputJson = JSON.stringify(input);
+    if (!isSameJson(inputJson, call.part.text)) call.part.replace(inputJson);
   }
 
   #addCall(message, id) {
@@ -284,6 +285,15 @@ export class AgUiBuilder {
         call.isOpen = false;
       }
     }
+  }
+}
+
+/** Compare two JSON texts after rounding, because a backend may have rounded the numbers of a call's final input. */
+function isSameJson(first, second) {
+  try {
+    return JSON.stringify(JSON.parse(first)) === JSON.stringify(JSON.parse(second));
+  } catch {
+    return false;
   }
 }
 

@@ -19,9 +19,8 @@ export class Part {
     this.label = label;
   }
 
-  /** Whether the part has nothing but whitespace. */
-  get isBlank() {
-    return !this.#paragraph.textContent.trim();
+  get text() {
+    return this.#paragraph.textContent;
   }
 
   /** Add text. Ignore any other value. */
