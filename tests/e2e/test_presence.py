@@ -83,12 +83,12 @@ class Board:
         self.process.wait_line("open http")
 
     @contextlib.contextmanager
-    def backend_frozen(self) -> Iterator[None]:
-        """Pause the backend, so that its connections stay open without any response."""
+    def backend_frozen(self) -> Iterator[int]:
+        """Pause the backend, so that its connections stay open without any response. Yield its process ID."""
         pid = int(self.find_last_line("kill the backend").split()[-1])
         os.kill(pid, signal.SIGSTOP)
         try:
-            yield
+            yield pid
         finally:
             os.kill(pid, signal.SIGKILL)  # Otherwise, it would still execute the requests.
             wait_for_exit([pid])
@@ -318,6 +318,18 @@ async def test_writes_on_dead_connection_roll_back_and_keep_every_title(board: B
         await tab.evaluate("document.querySelector('.unsaved .retry').click()")
         await expect_titles(tab, [*TITLES, "Third"])
         await expect(tab, f"[{IS_SETTLED}, {TYPED_TITLE}, {unsaved}]", [True, "First", []])
+
+
+async def test_add_that_takes_effect_after_its_timeout_is_not_listed_as_unsaved(board, tmp_path):
+    unsaved = texts(".unsaved b")
+    async with join_as("Kyle", board, tmp_path) as tab:
+        with board.backend_frozen() as pid:
+            for title in ("First", "Second"):
+                await add_task(tab, title)
+            await expect(tab, unsaved, ["Second"])
+            os.kill(pid, signal.SIGCONT)
+            await expect_titles(tab, [*TITLES, "First", "Second"])
+            await expect(tab, unsaved, [])
 
 
 async def test_ctrl_c_with_an_open_page_prints_no_error(example_dir: Path, tmp_path: Path) -> None:

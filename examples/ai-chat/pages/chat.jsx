@@ -31,7 +31,8 @@ export function Conversation({ chatId, user, isTeam }) {
 
   // An unsent question keeps the status at `error`, even while an answer is running or is about to be retried.
   const answerStatus = messages[answerIndex]?.metadata?.responseStatus
-  const canStop = isBusy || (hasUnsent && ["streaming", "failed"].includes(answerStatus))
+  const isUnfinished = ["streaming", "failed"].includes(answerStatus)
+  const canStop = isBusy || (hasUnsent && isUnfinished)
 
   // During another member's answer, `createChat` lets a question wait for its turn.
   const owner = last?.metadata?.owner ?? user
@@ -72,7 +73,7 @@ export function Conversation({ chatId, user, isTeam }) {
             ))}
             {error && !isOffline && <p role="alert">{describeChatError(error)}</p>}
             {/* The backend's worker continues a failed answer unless the user stops it. */}
-            {status === "error" && last?.role === "assistant" && (
+            {status === "error" && last?.role === "assistant" && isUnfinished && (
               <button type="button" className="stop" onClick={stop}>
                 Stop
               </button>

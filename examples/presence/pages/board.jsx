@@ -107,7 +107,7 @@ function Board() {
             )
           })}
         </ul>
-        <TaskForm setError={setError} />
+        <TaskForm taskIds={rows.map(({ task }) => task.id)} setError={setError} />
         {isError && <p role="alert">The board has stopped: {(postgres.error ?? team.error)?.message}</p>}
         {error && <p role="alert">{error}</p>}
       </main>
@@ -116,9 +116,14 @@ function Board() {
 }
 
 /** The form for new tasks. The title of a failed Add returns to the field, or is listed if the field is in use. */
-function TaskForm({ setError }) {
+function TaskForm({ taskIds, setError }) {
   const field = useRef()
   const [unsaved, setUnsaved] = useState([])
+  // A request that has timed out can still take effect.
+  const stored = unsaved.find((task) => taskIds.includes(task.id))
+  useEffect(() => {
+    if (stored) discard(stored)
+  }, [stored])
 
   function add(title) {
     const task = { id: crypto.randomUUID(), title }

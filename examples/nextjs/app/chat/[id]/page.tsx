@@ -28,6 +28,8 @@ function Conversation({ id }: { id: string }) {
   const edited = messages.find((message) => message.id === editedId)
   const isBusy = status === "submitted" || status === "streaming"
   if (answerIndex >= 0 && !hasHadAnswer) setHasHadAnswer(true)
+  // Without an ID, `regenerate` would repeat a failed regeneration of an earlier answer.
+  const regenerateLast = () => regenerate({ messageId: messages.at(-1)?.id })
   if (connection === "denied") redirect("/login")
 
   async function send(text: string, messageId?: string) {
@@ -68,7 +70,7 @@ function Conversation({ id }: { id: string }) {
           {error && <p role="alert">{error.message}</p>}
           {hasFailed(messages.at(-1)) && !isBusy && <Button label="Continue" onClick={() => sendMessage()} />}
           {messages.length > 0 && !isBusy && (
-            <Button label={hasUnsent ? "Send again" : "Regenerate"} disabled={isOffline} onClick={() => regenerate()} />
+            <Button label={hasUnsent ? "Send again" : "Regenerate"} disabled={isOffline} onClick={regenerateLast} />
           )}
         </section>
       </div>
