@@ -13,10 +13,10 @@ from typing import Any
 
 from durable_streams_client._blocking.exit_flush import flush_at_exit, running_loops
 from durable_streams_client._blocking.threads import (
+    NativeLock,
     ThreadFuture,
     call_in_thread,
     create_hub,
-    create_native_lock,
     start_thread,
 )
 from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal, is_gevent_patched
@@ -80,11 +80,11 @@ class LoopThread:
     def __init__(self) -> None:
         self._pid = os.getpid()
         self._per_process = ProcessLocal(self, LoopThread._create_replacement)
-        self._lock = create_native_lock()
+        self._lock = NativeLock()
         self._started: ThreadFuture[asyncio.AbstractEventLoop] = ThreadFuture()
         self._loop: _EventLoop | None = None
         self._join_thread: Callable[[], None] | None = None
-        self._thread_lock = create_native_lock()
+        self._thread_lock = NativeLock()
         """Held by the loop's thread. After an interrupted start, the next call starts a second thread."""
         self._is_prepared_for_gevent = False
         self._closed = False

@@ -24,16 +24,27 @@ INTERRUPT_CHECK_INTERVAL_S = 0.5
 """The interval at which a waiting thread runs Python code. Only then does it receive an asynchronous exception."""
 
 
-def create_native_lock() -> threading.RLock:
-    """Create a lock that monkey patching does not replace. Its holder must not yield to another greenlet."""
-    return _thread.RLock()
+class NativeLock(_thread.RLock):  # type: ignore[misc]
+    """A reentrant lock that monkey patching does not replace, and that an interrupt cannot leave held.
+
+    Its holder must not yield to another greenlet.
+
+    CPython 3.14 handles signals after each call of a C function, also between a lock's ``__enter__`` and the start of
+    the ``with`` block. It does not handle them after an attribute access or a return, so a property acquires this lock.
+    ``__exit__`` must remain a C function, because CPython also handles signals at the start of a Python function.
+    """
+
+    _acquisition = property(_thread.RLock.acquire)
+
+    def __enter__(self) -> bool:
+        return self._acquisition
 
 
-class _Condition(_thread.RLock):  # type: ignore[misc]
+class _Condition(NativeLock):
     """The lock and the waiters of a ``ThreadFuture``.
 
-    ``threading.Condition`` acquires its lock in Python code. An interrupt there would leave the lock held, and the
-    event loop would block forever when it completes the future.
+    An interrupt can leave the lock of a ``threading.Condition`` held. The event loop would then block forever when it
+    completes the future.
     """
 
     def __init__(self) -> None:

@@ -6,6 +6,7 @@ import inspect
 import signal
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -154,3 +155,28 @@ def test_exits_context_that_was_entered_during_the_interrupt(loop: LoopThread) -
     thread = threading.Thread(target=enter, args=[lease()], daemon=True)
     thread.start()
     assert exited.wait(TIMEOUT_S)
+
+
+@pytest.mark.parametrize("owner", ["future", "loop"])
+def test_interrupt_at_the_acquisition_of_a_lock_releases_it(loop, owner):
+    lock = ThreadFuture()._condition if owner == "future" else loop._lock
+    caller = SimpleNamespace(is_blocked=False, was_interrupted=False)
+
+    def acquire():
+        try:
+            caller.is_blocked = True  # The thread keeps the GIL until it waits for the lock.
+            with lock:
+                poll(lambda: False)
+        except TimeLimit:
+            caller.was_interrupted = True
+
+    thread = threading.Thread(target=acquire, daemon=True)
+    with lock:
+        thread.start()
+        poll(lambda: caller.is_blocked)
+        raise_asynchronously(thread)
+    thread.join(TIMEOUT_S)
+    assert caller.was_interrupted
+    is_released = lock.acquire(blocking=False)
+    loop._lock = threading.RLock()  # The fixture could not close the loop with a lock that is still held.
+    assert is_released
