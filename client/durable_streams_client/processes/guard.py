@@ -35,8 +35,9 @@ MAX_KILL_ATTEMPTS = 25
 """The number of attempts after which the guard abandons a process that it cannot kill, such as one of another user."""
 PR_SET_CHILD_SUBREAPER = 36
 _LENGTH = struct.Struct("!Q")
+_START_TIME_FIELD = 19
 _IGNORED_SIGNALS_FIELD = 30
-"""The position of ``sigignore`` among the fields that follow the name in proc_pid_stat(5)."""
+"""The positions of ``starttime`` and ``sigignore`` among the fields that follow the name in proc_pid_stat(5)."""
 
 
 class Command(NamedTuple):
@@ -87,6 +88,7 @@ class _Process(NamedTuple):
     session: int
     is_guard: bool
     ignores_sigint: bool
+    start_ticks: int
 
 
 def signal_session(leader: int, number: int) -> None:
@@ -121,7 +123,10 @@ def _list_processes() -> list[_Process]:
             _state, parent, group, session, *_ = fields
             is_guard = head.endswith(b"(" + PROCESS_NAME)
             ignores_sigint = bool(int(fields[_IGNORED_SIGNALS_FIELD]) & (1 << (signal.SIGINT - 1)))
-            processes.append(_Process(int(pid), int(parent), int(group), int(session), is_guard, ignores_sigint))
+            start_ticks = int(fields[_START_TIME_FIELD])
+            processes.append(
+                _Process(int(pid), int(parent), int(group), int(session), is_guard, ignores_sigint, start_ticks)
+            )
     return processes
 
 
@@ -137,6 +142,16 @@ def _find_processes(leader: int, *, skips_guards: bool) -> list[_Process]:
         by_pid |= {process.pid: process for process in found}
         found = [process for process in processes if process.parent in by_pid and process.pid not in by_pid]
     return list(by_pid.values())
+
+
+def _find_uninterruptible(leader: int) -> list[int]:
+    """Return the IDs of the processes that ignore SIGINT, oldest first.
+
+    A shell must get its signal before its children do. Otherwise, its ``wait`` can end before its trap is triggered.
+    """
+    processes = _find_processes(leader, skips_guards=True)
+    processes.sort(key=lambda process: (process.start_ticks, process.pid))
+    return [process.pid for process in processes if process.ignores_sigint]
 
 
 def _find_groups(leader: int, *, skips_guards: bool = False) -> set[int]:
@@ -253,10 +268,9 @@ class _Supervisor:
         if not self._is_interrupted or self._process.returncode is None:
             return
         self._is_interrupted = False
-        for process in _find_processes(os.getpid(), skips_guards=True):
-            if process.ignores_sigint:
-                with contextlib.suppress(ProcessLookupError, PermissionError):
-                    os.kill(process.pid, signal.SIGTERM)
+        for pid in _find_uninterruptible(os.getpid()):
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, signal.SIGTERM)
 
     def _write_input(self, data: bytes) -> None:
         assert self._process.stdin is not None

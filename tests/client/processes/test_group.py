@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from durable_streams_client.processes import group as process_group
+from durable_streams_client.processes import guard
 from durable_streams_client.processes.group import ProcessGroup
 
 QUIET_TREE = ["sh", "-c", "exec 3>fifo; (trap '' TERM; echo started; sleep 600) & wait"]
@@ -238,6 +239,17 @@ async def test_termination_lets_every_group_clean_up(tmp_path: Path, wrapper: li
         task.cancel()
         await group.terminate()
     assert (tmp_path / "terminated").exists()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs the list of processes")
+def test_background_shell_is_terminated_before_its_child():
+    script = "trap '' INT; sleep 600 & echo $!; wait"
+    with subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, start_new_session=True) as shell:
+        try:
+            child_pid = int(shell.stdout.readline())
+            assert guard._find_uninterruptible(shell.pid) == [shell.pid, child_pid]
+        finally:
+            os.killpg(shell.pid, signal.SIGKILL)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs the list of processes")
