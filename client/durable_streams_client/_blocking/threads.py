@@ -36,11 +36,11 @@ class NativeLock(_thread.RLock):  # type: ignore[misc]
 
     _acquisition = property(_thread.RLock.acquire)
 
-    def __enter__(self) -> bool:
-        return self._acquisition
+    def __enter__(self) -> bool:  # type: ignore[override]
+        return self._acquisition  # type: ignore[no-any-return]
 
 
-class _Condition(NativeLock):
+class _Condition(NativeLock):  # type: ignore[misc]
     """The lock and the waiters of a ``ThreadFuture``.
 
     An interrupt can leave the lock of a ``threading.Condition`` held. The event loop would then block forever when it
