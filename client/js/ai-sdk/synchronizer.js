@@ -428,14 +428,15 @@ export class Synchronizer {
   }
 
   /**
-   * End a failure after a change of the stored chat, unless the page still has something to send.
+   * End a failure after a change of the stored chat, unless only the user can send what is left.
    * Tell the user if the change has discarded a failed edit or approval.
    * @param {RequestValidity} validity
    */
   #reviewFailure(validity) {
     if (!this.#failure || this.#conversation.findUnsentQuestions(this.#page).length > 0) return;
-    if (validity === "applicable" && this.#conversation.hasUnsentToolAnswers(this.#page)) return;
-    const { kind, newAnswerId = "" } = this.#failure;
+    const { kind, newAnswerId = "", regeneration } = this.#failure;
+    // `#continue` sends the tool answers of a failed request again, but not those of a restored answer.
+    if (regeneration && validity === "applicable" && this.#conversation.hasUnsentToolAnswers(this.#page)) return;
     this.#failure = undefined;
     if (validity !== "conflicting" || kind === "conflict") return;
     if (this.#conversation.hasStored(newAnswerId)) return;

@@ -655,25 +655,20 @@ test("a failed edit stays on the page, and goes with the next message", async ()
   assert.deepEqual([textsOf(body.messages), body.removedIds], [["edited", "three"], ["b"]]);
 });
 
-for (const isRegenerated of [false, true]) {
-  const request = isRegenerated ? "a regeneration after it" : "its request";
-  test(`an unsent decision keeps the error of ${request} when an earlier message changes`, async () => {
-    const stored = turn("finished", [APPROVAL_PART]);
-    const page = await openPage(stored, { sendAutomaticallyWhen: () => true });
-    page.chat.addToolApprovalResponse({ id: "p", approved: false });
-    await page.respond("/api/chat", new Response("", { status: 503 }));
-    if (isRegenerated) {
-      page.chat.regenerate();
-      await page.respond("/api/chat", new Response("", { status: 503 }));
-    }
-    await page.reload([{ ...stored[0], metadata: { label: 1 } }, stored[1]], "u1");
-    assert.equal(page.chat.lastMessage.parts[0].state, "approval-responded");
-    assert.equal(page.chat.error?.statusCode, 503);
-    page.chat.sendMessage();
-    const { body } = await page.beginAnswer("r2");
-    assert.equal(body.messages.at(-1).parts[0].approval.approved, false);
-  });
-}
+test("a restored answer with an unsent decision keeps the error when an earlier message changes", async () => {
+  const stored = turn("finished", [APPROVAL_PART]);
+  const page = await openPage(stored, { sendAutomaticallyWhen: () => true });
+  page.chat.addToolApprovalResponse({ id: "p", approved: false });
+  await page.respond("/api/chat", new Response("", { status: 503 }));
+  page.chat.regenerate();
+  await page.respond("/api/chat", new Response("", { status: 503 }));
+  await page.reload([{ ...stored[0], metadata: { label: 1 } }, stored[1]], "u1");
+  assert.equal(page.chat.lastMessage.parts[0].state, "approval-responded");
+  assert.equal(page.chat.error?.statusCode, 503);
+  page.chat.sendMessage();
+  const { body } = await page.beginAnswer("r2");
+  assert.equal(body.messages.at(-1).parts[0].approval.approved, false);
+});
 
 // Several members
 
