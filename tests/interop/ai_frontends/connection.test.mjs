@@ -475,7 +475,7 @@ test("a refused return to a branch does not give its call's result to a stopped 
   refusals.push(new Response(null, { status: 403 }));
   await page.sendMessage("text");
   await waitForText([page], ["server_tool-hangs"]);
-  assert.deepEqual(callStatesOf(page.getMessages()), ["input-complete"]);
+  await eventually(() => assert.deepEqual(callStatesOf(page.getMessages()), ["input-complete"]));
   assert.doesNotMatch(JSON.stringify(page.getMessages()), /Visited/);
 });
 

@@ -469,12 +469,14 @@ class Tab {
       const shownIds = new Set(messages.map(({ id }) => id));
       const isAutomatic = !question && !resume;
       const { user, isPlain } = this;
+      // A late client tool repeats a stored question, even while the page reports another one as not sent.
+      const isStored = (message) => chat.hasPrompt(questionsOf([message])[0]);
+      const unsent = messages.filter((message) => this.#unsentIds.has(message.id) && !isStored(message));
       chat.requests.set(responseId, { previousResponseId, prompt, displayed, shownIds, isPlain, user, isAutomatic });
       const isComplete = !this.isPlain && !this.#incompleteRunIds.has(runId);
       const hasSeenAll = isCurrent || (isComplete && previousResponseId === lastResponseId);
       count(hasSeenAll ? "prompt of a current page" : "prompt of a stale page");
       // A page can show another user's answer below its unsent questions. They go only with its next question.
-      const unsent = messages.filter(({ id }) => this.#unsentIds.has(id));
       const expected = messages.filter((message) => !unsent.includes(message));
       if (question && !resume) {
         expected.splice(unsent.includes(messages.at(-1)) ? expected.length : -1, 0, ...unsent);
