@@ -81,6 +81,9 @@ export class Application {
   async #load(page) {
     page.subscribe();
     await eventually(() => assert.equal(page.getConnectionStatus(), "connected"));
+    // A request cannot remove a message that the page has shown within the same millisecond.
+    const loadedAtMs = Date.now();
+    await eventually(() => assert.ok(Date.now() > loadedAtMs));
     return page;
   }
 
