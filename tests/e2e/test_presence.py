@@ -328,7 +328,8 @@ async def test_add_that_takes_effect_after_its_timeout_is_not_listed_as_unsaved(
                 await add_task(tab, title)
             await expect(tab, unsaved, ["Second"])
             os.kill(pid, signal.SIGCONT)
-            await expect_titles(tab, [*TITLES, "First", "Second"])
+            # The backend handles both requests concurrently.
+            await expect(tab, f"{texts('li .title')}.sort()", sorted([*TITLES, "First", "Second"]))
             await expect(tab, unsaved, [])
 
 
