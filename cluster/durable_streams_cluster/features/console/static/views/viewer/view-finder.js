@@ -4,8 +4,8 @@ import { backOff } from "../../lib/api.js";
 import { hasResponseChunks } from "./response/text.js";
 import { hasChangeEvents } from "./state-rows.js";
 
-/** The start of a line with a JSON object, or with the data or the comment of a server-sent event. */
-const CHUNK_LINE = /^(\{|data:|: )/m;
+/** A field of a chunk or of a state event, or a line of a server-sent event. Other streams are not worth a search. */
+const PROTOCOL_HINT = /"(type|choices|headers)"\s*:|^(data:|: )/m;
 
 /** A finder that reports each view for which a stream has content. */
 export class ViewFinder {
@@ -33,7 +33,7 @@ export class ViewFinder {
     if (this.#hasSearchedHistory) return;
     this.#hasSearchedHistory = true;
     const [first] = pages;
-    const mayHaveChunks = this.#options.isJson || CHUNK_LINE.test(new TextDecoder().decode(first.bytes));
+    const mayHaveChunks = PROTOCOL_HINT.test(new TextDecoder().decode(first.bytes));
     if (this.#missingViews.size > 0 && mayHaveChunks) this.#searchHistory(first);
   }
 
