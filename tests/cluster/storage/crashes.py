@@ -15,6 +15,7 @@ from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.storage.rocksdb.wal_recovery import INITIAL_SEQS, SEQ_WINDOW, seq_key
+from tests.support.server_process import wait_until
 
 MIB = 1024 * 1024
 LOG = ColumnFamily.LOG
@@ -73,6 +74,18 @@ def wait_for_flush(kv: RocksKv) -> None:
     """Wait until the flush in progress has finished."""
     while kv._disk_guard.is_flushing():
         os.sched_yield()
+
+
+def flush_and_wait(kv: RocksKv) -> None:
+    """Flush all data to SST files, and wait until RocksDB has deleted the obsolete WALs.
+
+    RocksDB deletes them after it has reported the flush as finished. Until then, recovery does not need the SST files.
+    """
+    kv.flush()
+    for family in (*kv._families, kv._database):
+        family.flush(True)
+    database = Path(kv._database.path())
+    wait_until(lambda: len(list_wals(database.parent)) == 1, "an obsolete WAL was not deleted")
 
 
 def list_wals(path: Path) -> list[Path]:

@@ -18,6 +18,7 @@ from tests.cluster.storage.crashes import (
     assert_open_rejected,
     batch_key,
     crash,
+    flush_and_wait,
     header_offsets,
     list_wals,
     overwrite,
@@ -38,8 +39,7 @@ ALL_SEQS = list(range(1, 101))
 def crash_image(kv: RocksKv, tmp_path: Path, clock: ManualClock) -> Path:
     """A crash image with batches 1 to 50 in SST files and 51 to 100 in the WAL, all recorded as synced."""
     write_and_persist(kv, clock, 50)
-    kv.flush()
-    wait_for_flush(kv)
+    flush_and_wait(kv)
     write_and_persist(kv, clock, 50)
     return crash(tmp_path / "kv")
 

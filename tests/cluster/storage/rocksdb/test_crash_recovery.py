@@ -22,6 +22,7 @@ from tests.cluster.storage.crashes import (
     batch_key,
     crash,
     flip_bit,
+    flush_and_wait,
     header_offsets,
     list_wals,
     overwrite,
@@ -45,10 +46,7 @@ pytestmark = pytest.mark.real_disk
 def test_crash_loses_no_synced_batch(kv: RocksKv, tmp_path: Path, flushes: int) -> None:
     for _ in range(flushes):
         write(kv, 100)
-        kv.sync()
-        kv.flush()
-        for family in (*kv._families, kv._database):
-            family.flush(True)  # Wait, so that no SST file is written during the copy.
+        flush_and_wait(kv)
     write(kv, 30)
     synced = kv.sync()
     size = list_wals(tmp_path / "kv")[-1].stat().st_size

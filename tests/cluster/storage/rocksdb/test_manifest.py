@@ -15,6 +15,7 @@ from tests.cluster.storage.crashes import (
     assert_open_rejected,
     crash,
     flip_bit,
+    flush_and_wait,
     header_offsets,
     list_wals,
     reopen,
@@ -25,14 +26,6 @@ from tests.cluster.storage.crashes import (
 
 def find_manifest(path: Path) -> Path:
     return next((path / "db").glob("MANIFEST-*"))
-
-
-def flush_and_wait(kv: RocksKv) -> None:
-    """Flush all data to SST files and wait, which makes the earlier WALs obsolete."""
-    kv.sync()
-    kv.flush()
-    for family in (*kv._families, kv._database):
-        family.flush(True)
 
 
 @pytest.fixture

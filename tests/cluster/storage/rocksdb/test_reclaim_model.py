@@ -18,8 +18,7 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams import read, state_machine
 from durable_streams_proto import slots
-from tests.cluster.storage.crashes import list_wals
-from tests.cluster.storage.rocksdb.test_reclaim_on_disk import flush_and_wait
+from tests.cluster.storage.crashes import flush_and_wait, list_wals
 
 BATCH_COUNT = 400
 

@@ -11,7 +11,7 @@ from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.storage.rocksdb import reclaim
 from durable_streams_cluster.storage.rocksdb.reclaim import FLUSH_DELAY_MS, DeletedRange, ReclaimQueue
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from tests.cluster.storage.crashes import DATA, ManualClock, crash, list_wals, reopen
+from tests.cluster.storage.crashes import DATA, ManualClock, crash, flush_and_wait, list_wals, reopen
 
 pytestmark = pytest.mark.slow
 
@@ -27,12 +27,6 @@ def fill_streams(kv: RocksKv, streams: int = 4, records: int = 40) -> None:
             kv.write(batch)
         kv.sync()
         flush_and_wait(kv)
-
-
-def flush_and_wait(kv: RocksKv) -> None:
-    kv.flush()
-    for family in (*kv._families, kv._database):
-        family.flush(True)  # Wait for the flush to finish.
 
 
 def delete_records(kv: RocksKv, stream: int, start: int = 0, end: int = 255) -> None:
