@@ -47,6 +47,11 @@ AUTHORS = texts(".author")
 DELIVERIES = texts(".delivery")
 BUTTONS = texts("footer form button")
 SCRIPTED_MODEL = {"CHAT_PAUSE": "0.02", "OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}
+REFUSE_POSTS = """{
+    const original = fetch
+    const refusal = () => new Response('', { status: 429 })
+    window.fetch = async (url, init) => init?.method === 'POST' ? refusal() : original(url, init)
+}"""
 OUTAGES = {
     "network": "Promise.reject(new TypeError('Failed to fetch'))",
     "proxy-404": "Promise.resolve(new Response('404 page not found', { status: 404 }))",
@@ -300,6 +305,18 @@ async def test_regenerated_answer_belongs_to_the_member_who_requested_it(url: st
         assert [await member.evaluate(BUTTONS) for member in (alice, bob)] == [["Stop", "Send"], ["Stop"]]
         await load(alice)
         await expect(alice, BUTTONS, ["Stop", "Send"])
+
+
+async def test_refused_regeneration_restores_the_answer_without_stop(url: str, tmp_path: Path) -> None:
+    async with as_alice(url, tmp_path) as (_, tab):
+        await send_message(tab, QUESTION)
+        await expect_answer(tab, [QUESTION])
+        answers = await tab.evaluate(ANSWERS)
+        await tab.evaluate(REFUSE_POSTS)
+        await click(tab, ".regenerate")
+        await tab.wait_until(f"{ERRORS}.length")
+        await expect(tab, ANSWERS, answers)
+        assert await tab.evaluate(texts(".stop")) == []
 
 
 async def test_task_on_dead_connection_fails_and_keeps_its_text(url: str, tmp_path: Path) -> None:
