@@ -94,4 +94,6 @@ def test_launcher_builds_without_nextjs_telemetry(tmp_path: Path, monkeypatch: p
 
 
 def test_every_example_is_covered() -> None:
-    assert {path.stem for path in (ROOT / "examples").glob("[a-z]*.py")} == {*EXPECTED_OUTPUT, "embedded"}
+    programs = {path.stem for path in (ROOT / "examples").glob("*.py")}
+    launcher = {"__main__", "run_backend"}
+    assert programs - launcher == {*EXPECTED_OUTPUT, "embedded"}
