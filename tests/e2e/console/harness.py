@@ -29,9 +29,17 @@ addEventListener("securitypolicyviolation", (event) => {
 });
 Object.defineProperty(window, "pwned", { set: () => reportProblem("injected script ran") });
 """
-_RUN_AXE = """async () => (await axe.run({ preload: false })).violations
-  .filter(({ impact }) => impact === "serious" || impact === "critical")
-  .flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html.slice(0, 200)}: ${node.failureSummary}`))"""
+_RUN_AXE = """async () => {
+  // axe-core takes the point where a path may be shortened for a space, so it reports a label that equals the text.
+  const isFalseMismatch = (id, { element }) =>
+    id === "label-content-name-mismatch" && element.ariaLabel === element.textContent;
+  const { violations } = await axe.run({ preload: false, elementRef: true });
+  return violations
+    .filter(({ impact }) => impact === "serious" || impact === "critical")
+    .flatMap(({ id, nodes }) => nodes
+      .filter((node) => !isFalseMismatch(id, node))
+      .map((node) => `${id}: ${node.html.slice(0, 200)}: ${node.failureSummary}`));
+}"""
 
 
 def expect(subject: Any) -> Any:
