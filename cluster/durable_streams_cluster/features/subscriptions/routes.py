@@ -159,7 +159,7 @@ class SubscriptionRoutes:
                 base_url=(request.origin + paths.PREFIX[:-1]).decode("latin-1"),
                 # A gateway resends the call with this key if its link to a node fails.
                 idempotency_key=self._rng.randbytes(8).hex(),
-                is_brief=request.parse_query().get("brief") == "true",
+                is_brief=route.operation in ("list", "read") and _parse_brief(request),
             )
         )
         cache_control = JWKS_CACHE_CONTROL if route.operation == "keys" and status == 200 else b"no-store"
@@ -199,6 +199,13 @@ def _reject(error: SubscriptionError) -> RequestRejected:
 
 async def _without_credentials(_request: Request, _route: RouteMatch) -> Principal:
     return PUBLIC_PRINCIPAL
+
+
+def _parse_brief(request: Request) -> bool:
+    value = request.parse_query().get("brief", "false")
+    if value not in ("true", "false"):
+        raise BadRequest("brief", "must be true or false")
+    return value == "true"
 
 
 def _decode_segment(encoded: str) -> str:

@@ -80,6 +80,21 @@ def test_routes_request_to_operation(method: str, path: str, operation: str, nam
     )
 
 
+@pytest.mark.parametrize("path", ["", "/a"])
+@pytest.mark.parametrize(("query", "is_brief"), [("", False), ("?brief=false", False), ("?brief=true", True)])
+def test_decodes_brief(path: str, query: str, is_brief: bool) -> None:
+    handler, _ = send_request("GET", SUBSCRIPTIONS_PATH + path + query)
+    assert handler.requests[0].is_brief is is_brief
+
+
+@pytest.mark.parametrize("path", ["", "/a"])
+@pytest.mark.parametrize("value", ["", "1", "null"])
+def test_rejects_invalid_brief(path: str, value: str) -> None:
+    handler, response = send_request("GET", f"{SUBSCRIPTIONS_PATH}{path}?brief={value}")
+    assert (response.status, handler.requests) == (400, [])
+    assert b"must be true or false" in response.body
+
+
 def test_jwks_is_cacheable() -> None:
     handler, response = send_request("GET", "/v1/stream/__ds/jwks.json", (200, b'{"keys": []}'))
     assert handler.requests[0].route.operation == "keys"
