@@ -167,6 +167,11 @@ for (const [scriptName, script] of Object.entries(SCRIPTS)) {
         const { requests, errors } = sent.get(key);
         assert.equal(requests.length, 1, `${label}: ${errors}`);
         checkRequest(script, interruption.chunks, requests[0], label);
+        assert.deepEqual(
+          script.listCallsWithoutReasoning(requests[0]),
+          [],
+          `${label}: a call of this turn needs reasoning`,
+        );
       }
     }
   });

@@ -80,6 +80,8 @@ export function anthropicResponse(step, toolName) {
   ];
 }
 
+const isReasoningItem = ({ id }) => id?.startsWith("reasoning_");
+
 const OPENAI = {
   createModel: (fetch) => createOpenAI({ apiKey: "none", fetch })("gpt-5-mini"),
   hostedTools: {
@@ -93,6 +95,10 @@ const OPENAI = {
   },
   endsWithInput: ({ input }) => input.at(-1).role === "user" || input.at(-1).type === "function_call_output",
   listCalls: ({ input }) => input.filter(({ type }) => type === "function_call").map((item) => item.call_id),
+  listCallsWithoutReasoning({ input }) {
+    const turn = input.slice(input.findLastIndex(({ role }) => role === "user"));
+    return turn.filter(({ type }, index) => type === "function_call" && !turn.slice(0, index).some(isReasoningItem));
+  },
   listResults: ({ input }) => input.filter(({ type }) => type === "function_call_output").map((item) => item.call_id),
 };
 
@@ -105,6 +111,11 @@ const ANTHROPIC = {
   errorEvent: { type: "error", error: { type: "overloaded_error", message: "Failed" } },
   endsWithInput: ({ messages }) => messages.at(-1).role === "user",
   listCalls: (request) => blocksOf(request, "tool_use").map((block) => block.id),
+  listCallsWithoutReasoning({ messages }) {
+    const turn = messages.slice(messages.findLastIndex(({ role, content }) => role === "user" && content[0].text));
+    const unsigned = turn.filter(({ content }) => content[0].type !== "thinking");
+    return blocksOf({ messages: unsigned }, "tool_use");
+  },
   listResults: (request) => blocksOf(request, "tool_result").map((block) => block.tool_use_id),
 };
 

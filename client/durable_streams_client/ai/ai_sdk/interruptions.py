@@ -1,8 +1,11 @@
 """The unfinished state of an answer of Vercel's AI SDK, and its removal from a prompt, without I/O.
 
 An unfinished step contributes its text, its files and the application's tool calls, without the provider's IDs and
-signatures. Its reasoning and its hosted tool calls are omitted, because they are invalid without those. A call of the
-application that has no result ends with an error.
+signatures. Its hosted tool calls and any reasoning that has those are omitted, because they are invalid without them.
+A call of the application that has no result ends with an error.
+
+Models that reason reject a call without its reasoning or signature. Plain reasoning before a call therefore stays. Most
+providers check only the calls after the last user message, so a continuation adds one after such a call.
 """
 
 from collections.abc import Iterator
@@ -16,6 +19,7 @@ Part = dict[str, Any]
 
 INTERRUPTED_TOOL_TEXT = "The tool call was interrupted."
 _CONTINUE_TEXT = "Your answer was interrupted. Continue exactly where it ends, without repeating anything."
+_CONTINUE_AFTER_CALL_TEXT = "Your answer was interrupted. Continue from the last tool result."
 _MARKER_TYPE = "data-interrupted"
 """The type of the part that marks an interrupted step. The AI SDK's messages do not record the end of a step."""
 _PENDING_TOOL_STATES = ("input-streaming", "input-available", "approval-requested", "approval-responded")
@@ -60,7 +64,10 @@ class StepTracker:
 
 
 def repair_messages(messages: list[Message]) -> list[Message]:
-    """Return the messages without what providers reject. The calls of the last one may still wait for a result."""
+    """Return the messages without what providers reject. The calls of the last one may still wait for a result.
+
+    A marker follows the calls of each step that has lost provider state. ``add_continuation_requests`` removes it.
+    """
     repaired = []
     for message in messages:
         parts = message["parts"]
@@ -76,13 +83,17 @@ def repair_messages(messages: list[Message]) -> list[Message]:
 def add_continuation_requests(messages: list[Message]) -> list[Message]:
     """Add a user message wherever the model continues, or has continued, its own interrupted output.
 
-    Some providers reject a prompt that ends with the assistant's output. Later prompts must repeat the added message,
-    because Anthropic rejects any change before a signed thinking block.
+    Some providers reject a prompt that ends with the assistant's output, or with a call that has lost its reasoning.
+    Later prompts must repeat the added message, because Anthropic rejects any change before a signed thinking block.
     """
     prompt = [piece for message in messages for piece in _split_answer(message)]
     if messages and _needs_request(messages[-1]["parts"]):
         prompt.append(_create_request(messages[-1]))
-    return prompt
+    return [_remove_markers(message) for message in prompt]
+
+
+def _remove_markers(message: Message) -> Message:
+    return {**message, "parts": [part for part in message["parts"] if not _is_marker(part)]}
 
 
 def _split_answer(message: Message) -> Iterator[Message]:
@@ -109,18 +120,30 @@ def _find_continuations(parts: list[Part]) -> Iterator[int]:
 
 
 def _needs_request(parts: list[Part]) -> bool:
-    """Return whether an answer was interrupted after the model's own output, and not after a tool's result."""
+    """Return whether an answer was interrupted after the model's own output, or after a marked call."""
     # An empty step follows the end of an interrupted response. A prompt omits an answer without content.
     if parts[-1]["type"] != "step-start" or not any(map(_has_content, parts)):
         return False
-    output = next(filter(_is_model_output, reversed(parts)), None)
-    if output is None:
+    ending = _find_ending(parts)
+    if ending is None:
         return False
-    return not is_tool(output) or bool(output.get("providerExecuted"))
+    return not is_tool(ending) or bool(ending.get("providerExecuted"))
+
+
+def _find_ending(parts: list[Part]) -> Part | None:
+    """Return the model's last output, or the marker that follows it."""
+    return next((part for part in reversed(parts) if _is_model_output(part) or _is_marker(part)), None)
 
 
 def _create_request(answer: Message) -> Message:
-    return {"id": f"{answer['id']}-continue", "role": "user", "parts": [{"type": "text", "text": _CONTINUE_TEXT}]}
+    ending = _find_ending(answer["parts"])
+    # The text for other output would tell the model not to repeat an interrupted call.
+    text = _CONTINUE_AFTER_CALL_TEXT if ending and _is_marker(ending) else _CONTINUE_TEXT
+    return {"id": f"{answer['id']}-continue", "role": "user", "parts": [{"type": "text", "text": text}]}
+
+
+def _is_marker(part: Part) -> bool:
+    return bool(part["type"] == _MARKER_TYPE)
 
 
 def _is_nonblank_output(part: Part) -> bool:
@@ -149,9 +172,25 @@ def _repair_steps(parts: list[Part]) -> Iterator[Part]:
         if any(_is_interrupted_tool(part) and part.get("providerExecuted") for part in step):
             is_in_hosted_call = True
         if is_in_hosted_call or any(map(_shows_interruption, step)):
-            yield from (_omit(part, *_PROVIDER_FIELDS) for part in step if _is_portable(part))
+            yield from _repair_step(step, has_provider_state=is_in_hosted_call or any(map(_is_marker, step)))
         else:
             yield from step
+
+
+def _repair_step(step: list[Part], *, has_provider_state: bool) -> Iterator[Part]:
+    """Yield what remains of an unfinished step."""
+    last_call = max((index for index, part in enumerate(step) if is_tool(part) and _is_portable(part)), default=-1)
+    for index, part in enumerate(step):
+        # Reasoning that no call follows may be incomplete.
+        if _is_portable(part) or (index < last_call and _is_plain_reasoning(part)):
+            yield _omit(part, *_PROVIDER_FIELDS)
+        if index == last_call and has_provider_state:
+            yield {"type": _MARKER_TYPE, "data": {}}
+
+
+def _is_plain_reasoning(part: Part) -> bool:
+    """Return whether a part is reasoning without an ID or a signature, such as ``reasoning_content``."""
+    return part["type"] == "reasoning" and not part.get("providerMetadata")
 
 
 def _split_steps(parts: list[Part]) -> list[list[Part]]:
@@ -167,7 +206,7 @@ def _shows_interruption(part: Part) -> bool:
     """Return whether a part proves that the provider's response was cut short."""
     if part["type"] in ("text", "reasoning"):
         return part.get("state") == "streaming"
-    return part["type"] == _MARKER_TYPE or _lacks_input(part)
+    return _is_marker(part) or _lacks_input(part)
 
 
 def _is_portable(part: Part) -> bool:

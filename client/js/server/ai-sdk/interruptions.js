@@ -1,14 +1,18 @@
 // What is unfinished in an answer of the AI SDK, and what a model receives of it. This module must not import `ai`.
 //
 // An unfinished step contributes its text, its files and the application's tool calls, without the provider's IDs and
-// signatures. Its reasoning and its hosted tool calls are omitted, because they are invalid without those. A call of
-// the application that has no result ends with an error.
+// signatures. Its hosted tool calls and any reasoning that has those are omitted, because they are invalid without
+// them. A call of the application that has no result ends with an error.
+//
+// Models that reason reject a call without its reasoning or signature. Plain reasoning before a call therefore stays.
+// Most providers check only the calls after the last user message, so a continuation adds one after such a call.
 import { addMissingReplies } from "../chats/turns.js";
 
 /** @import { Chunk, Message, Part } from "./messages.js" */
 
 export const INTERRUPTED_TOOL_TEXT = "The tool call was interrupted.";
 const CONTINUE_TEXT = "Your answer was interrupted. Continue exactly where it ends, without repeating anything.";
+const CONTINUE_AFTER_CALL_TEXT = "Your answer was interrupted. Continue from the last tool result.";
 /** The type of the part that marks an interrupted step. The AI SDK's messages do not record the end of a step. */
 const MARKER_TYPE = "data-interrupted";
 const PENDING_TOOL_STATES = ["input-streaming", "input-available", "approval-requested", "approval-responded"];
@@ -32,6 +36,9 @@ export const isUnfinishedTool = (part) => isPendingTool(part) || (isTool(part) &
 
 /** @param {Part} part */
 const isInterruptedTool = (part) => isTool(part) && part.errorText === INTERRUPTED_TOOL_TEXT;
+
+/** @param {Part} part */
+const isMarker = (part) => part.type === MARKER_TYPE;
 
 /** An observer of an answer's chunks that knows whether an interruption would leave provider state unfinished. */
 export class StepTracker {
@@ -64,11 +71,13 @@ export class StepTracker {
  * @returns {T[]}
  */
 export function repairUIMessages(messages) {
-  return addMissingReplies(repairMessages(messages), "text");
+  return addMissingReplies(repairMessages(messages).map(removeMarkers), "text");
 }
 
 /**
  * Return the messages without the unfinished state of interrupted answers, and without those that have no content.
+ *
+ * A marker follows the calls of each step that has lost provider state. `addContinuationRequests` removes it.
  * @template {{role: string, parts: object[]}} T
  * @param {T[]} messages
  * @returns {T[]}
@@ -81,6 +90,15 @@ export function repairMessages(messages) {
     return { ...message, parts: repairSteps(parts).map(toValidError) };
   });
   return repaired.filter((message) => message.parts.some(hasContent));
+}
+
+/**
+ * @template {{parts: object[]}} T
+ * @param {T} message
+ * @returns {T}
+ */
+function removeMarkers(message) {
+  return { ...message, parts: message.parts.filter((part) => !isMarker(part)) };
 }
 
 /** @param {Part} part */
@@ -98,8 +116,33 @@ function repairSteps(parts) {
     if (!step.some(isModelOutput)) isInHostedCall = false;
     if (step.some((part) => isInterruptedTool(part) && part.providerExecuted)) isInHostedCall = true;
     if (!isInHostedCall && !step.some(showsInterruption)) return step;
-    return step.filter(isPortable).map((part) => omit(part, PROVIDER_FIELDS));
+    return repairStep(step, { hasProviderState: isInHostedCall || step.some(isMarker) });
   });
+}
+
+/**
+ * Return what remains of an unfinished step.
+ * @param {Part[]} step
+ * @param {{hasProviderState: boolean}} options
+ */
+function repairStep(step, { hasProviderState }) {
+  const lastCall = step.map((part) => isTool(part) && isPortable(part)).lastIndexOf(true);
+  /** @type {Part[]} */
+  const kept = [];
+  for (const [index, part] of step.entries()) {
+    // Reasoning that no call follows may be incomplete.
+    if (isPortable(part) || (index < lastCall && isPlainReasoning(part))) kept.push(omit(part, PROVIDER_FIELDS));
+    if (index === lastCall && hasProviderState) kept.push({ type: MARKER_TYPE, data: {} });
+  }
+  return kept;
+}
+
+/**
+ * Return whether a part is reasoning without an ID or a signature, such as `reasoning_content`.
+ * @param {Part} part
+ */
+function isPlainReasoning(part) {
+  return part.type === "reasoning" && Object.keys(part.providerMetadata ?? {}).length === 0;
 }
 
 /** @param {Part[]} parts */
@@ -119,7 +162,7 @@ function splitSteps(parts) {
  */
 function showsInterruption(part) {
   if (part.type === "text" || part.type === "reasoning") return part.state === "streaming";
-  return part.type === MARKER_TYPE || lacksInput(part);
+  return isMarker(part) || lacksInput(part);
 }
 
 /**
@@ -164,8 +207,8 @@ function omit(part, names) {
 /**
  * Add a user message wherever the model continues, or has continued, its own interrupted output.
  *
- * Some providers reject a prompt that ends with the assistant's output. Later prompts must repeat the added message,
- * because Anthropic rejects any change before a signed thinking block.
+ * Some providers reject a prompt that ends with the assistant's output, or with a call that has lost its reasoning.
+ * Later prompts must repeat the added message, because Anthropic rejects any change before a signed thinking block.
  * @param {Message[]} messages
  * @returns {Message[]}
  */
@@ -173,7 +216,7 @@ export function addContinuationRequests(messages) {
   const prompt = messages.flatMap(splitAnswer);
   const last = messages.at(-1);
   if (last && needsRequest(last.parts)) prompt.push(createRequest(last));
-  return prompt;
+  return prompt.map(removeMarkers);
 }
 
 /**
@@ -210,15 +253,23 @@ function findContinuations(parts) {
 }
 
 /**
- * Return whether an answer was interrupted after the model's own output, and not after a tool's result.
+ * Return whether an answer was interrupted after the model's own output, or after a marked call.
  * @param {Part[]} parts
  */
 function needsRequest(parts) {
   // An empty step follows the end of an interrupted response. A prompt omits an answer without content.
   if (parts.at(-1)?.type !== "step-start" || !parts.some(hasContent)) return false;
-  const output = parts.filter(isModelOutput).at(-1);
-  if (!output) return false;
-  return !isTool(output) || Boolean(output.providerExecuted);
+  const ending = findEnding(parts);
+  if (!ending) return false;
+  return !isTool(ending) || Boolean(ending.providerExecuted);
+}
+
+/**
+ * Return the model's last output, or the marker that follows it.
+ * @param {Part[]} parts
+ */
+function findEnding(parts) {
+  return parts.filter((part) => isModelOutput(part) || isMarker(part)).at(-1);
 }
 
 /**
@@ -226,7 +277,9 @@ function needsRequest(parts) {
  * @returns {Message}
  */
 function createRequest(answer) {
-  return { id: `${answer.id}-continue`, role: "user", parts: [{ type: "text", text: CONTINUE_TEXT }] };
+  // The text for other output would tell the model not to repeat an interrupted call.
+  const text = findEnding(answer.parts)?.type === MARKER_TYPE ? CONTINUE_AFTER_CALL_TEXT : CONTINUE_TEXT;
+  return { id: `${answer.id}-continue`, role: "user", parts: [{ type: "text", text }] };
 }
 
 /** @param {Part} part */
