@@ -6,9 +6,10 @@ Each parser raises ValueError with the rule that the text violates.
 import ipaddress
 import re
 from collections.abc import Mapping
+from fractions import Fraction
 
 DAY_S = 24 * 3600
-_DURATION_UNITS: Mapping[str, float] = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": DAY_S}
+_DURATION_UNITS: Mapping[str, Fraction | int] = {"ms": Fraction(1, 1000), "s": 1, "m": 60, "h": 3600, "d": DAY_S}
 _SIZE_UNITS: Mapping[str, int] = {"": 1, "B": 1} | {
     prefix + suffix: base**power
     for suffix, base in (("B", 1000), ("iB", 1024))
@@ -54,7 +55,7 @@ def parse_seconds(text: str) -> float:
     match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,3})?)(ms|s|m|h|d)", text)
     if match is None:
         raise ValueError(f"{text!r} is not a duration: write a number and ms, s, m, h or d, like 30s")
-    return float(match[1]) * _DURATION_UNITS[match[2]]
+    return float(Fraction(match[1]) * _DURATION_UNITS[match[2]])  # With floats, 1.1h would not be whole seconds.
 
 
 def parse_size(text: str) -> int:
