@@ -9,12 +9,12 @@ import json
 import math
 import re
 from functools import lru_cache
-from itertools import accumulate
 from typing import Any
 
 from durable_streams_cluster.api.interface import OffsetSentinel, ReadStart, Since, Tail
 from durable_streams_cluster.common.limits import (
     MAX_FINAL_MESSAGE_BYTES,
+    MAX_JSON_DEPTH,
     MAX_LEASE_MS,
     MAX_METADATA_BYTES,
     MAX_METADATA_DEPTH,
@@ -47,6 +47,7 @@ DEFAULT_LIST_LIMIT = 100
 MAX_LIST_LIMIT = 1000
 """The maximum number of streams in one page of a listing."""
 
+_TOO_DEEP = f"has a message that is nested more than {MAX_JSON_DEPTH} levels deep"
 _CONTENT_TYPE = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+/[!#$%&'*+.^_`|~0-9A-Za-z-]+[ \t]*(;[\x20-\x7e\t]*)?")
 _CONTROL = re.compile("[\x00-\x1f\x7f]")
 _JSON_STRING = re.compile(r'("[^"\\]*+(?:\\.[^"\\]*+)*+")')
@@ -304,8 +305,7 @@ def encode_metadata(value: bytes, field: str) -> str:
     # Parsers reject such a number or read it as infinity, which they cannot write as JSON again.
     if any(math.isinf(float(number)) for number in _JSON_NUMBER.findall(outside_strings)):
         raise BadRequest(field, "has a number that is too large for a 64-bit float; send it as a string")
-    brackets = re.findall(r"[][{}]", outside_strings)
-    if max(accumulate(1 if bracket in "[{" else -1 for bracket in brackets)) > MAX_METADATA_DEPTH:
+    if json_mode.exceeds_depth(value, MAX_METADATA_DEPTH):
         raise BadRequest(field, f"is nested more than {MAX_METADATA_DEPTH} levels deep")
     stored = _NOT_PRINTABLE_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], "".join(parts))
     if len(stored) > MAX_METADATA_BYTES:
@@ -357,9 +357,14 @@ _is_json = lru_cache(maxsize=256)(is_json)
 
 def _to_json_record(body: bytes) -> bytes:
     try:
-        return json_mode.to_record(body)
+        record = json_mode.to_record(body)
+    except json_mode.NestedTooDeeply:
+        raise BadRequest("body", _TOO_DEEP, INVALID_JSON) from None
     except json_mode.InvalidJson as error:
         raise BadRequest("body", f"is not JSON: {error}", INVALID_JSON) from None
+    if json_mode.exceeds_depth(record, MAX_JSON_DEPTH):
+        raise BadRequest("body", _TOO_DEEP, INVALID_JSON)
+    return record
 
 
 def encode_append_body(body: bytes, content_type: str) -> bytes:

@@ -18,6 +18,9 @@ MAX_FORK_DEPTH = 64
 MAX_METADATA_BYTES = 4 * KIB
 """Maximum size of a stream's user metadata, both as sent and as compact ASCII JSON."""
 
+MAX_JSON_DEPTH = 200
+"""Maximum nesting of a JSON message. One deeper message could make its page unreadable, for example for Pydantic."""
+
 MAX_METADATA_DEPTH = 32
 """Maximum nesting of user metadata. Deeper nesting could make a whole listing unreadable for some JSON parsers."""
 

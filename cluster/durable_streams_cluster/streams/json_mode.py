@@ -29,6 +29,10 @@ _CHUNK_BYTES = 256 * 1024
 _NONZERO_DEPTH_CHANGES = dict.fromkeys(b"[{;", 1) | dict.fromkeys(b"]},", 255)
 _DEPTH_CHANGES = bytes(_NONZERO_DEPTH_CHANGES.get(byte, 0) for byte in range(256))
 """Translation of each byte outside a string to its change of the nesting depth, as a signed byte."""
+_BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
+_NOT_QUOTES_OR_BRACKETS = bytes(byte for byte in range(256) if byte not in b'"[]{}')
+_DEPTH_WINDOW = 128
+"""The number of brackets that ``exceeds_depth`` skips at once if they cannot reach the limit."""
 # The patterns below find message boundaries without parsing. A single match skips any number of strings, numbers and
 # literals, and a limited number of flat containers (objects or arrays that contain no other object or array).
 #
@@ -52,6 +56,10 @@ class InvalidJson(ValueError):
     """The body is not valid JSON text (RFC 8259). The message gives the position of the error."""
 
 
+class NestedTooDeeply(InvalidJson):
+    """The body exceeds the parser's recursion limit, which depends on the interpreter."""
+
+
 def to_record(body: bytes) -> bytes:
     """Convert a request body to a record, flattening exactly one level of array.
 
@@ -70,15 +78,37 @@ def to_record(body: bytes) -> bytes:
         # an ordinary escape of the same length, which does not affect the validity of the rest.
         sanitized = _without_surrogates(body)
         if sanitized == body:
-            raise InvalidJson(_describe_error(error)) from None
+            raise _convert_error(error) from None
         try:
             _JSON.decode(sanitized)
         except (msgspec.DecodeError, RecursionError) as retry_error:
-            raise InvalidJson(_describe_error(retry_error)) from None
+            raise _convert_error(retry_error) from None
     except RecursionError as error:
-        raise InvalidJson(_describe_error(error)) from None
+        raise _convert_error(error) from None
     value = body.strip()
     return value[1:-1].strip() if value[:1] == b"[" else value
+
+
+def exceeds_depth(text: bytes, max_depth: int) -> bool:
+    """Return whether a valid record or JSON value nests more than ``max_depth`` arrays and objects."""
+    if len(text) <= 2 * max_depth:
+        return False
+    if b"\\" in text:
+        text = text.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Removing two adjacent quotes moves no bracket into or out of a string. Usually, no quote remains.
+    skeleton = text.translate(_BRACES_TO_BRACKETS, _NOT_QUOTES_OR_BRACKETS).replace(b'""', b"")
+    brackets = b"".join(skeleton.split(b'"')[::2])
+    brackets = brackets.replace(b"][", b"")  # Merging two siblings keeps the greatest depth.
+    depth = 0
+    for start in range(0, len(brackets), _DEPTH_WINDOW):
+        window = brackets[start : start + _DEPTH_WINDOW]
+        opened = window.count(b"[")
+        if depth + opened > max_depth:
+            changes = memoryview(window.translate(_DEPTH_CHANGES)).cast("b")
+            if depth + max(accumulate(changes)) > max_depth:
+                return True
+        depth += 2 * opened - len(window)
+    return False
 
 
 class ScanLimitExceeded(ValueError):
@@ -243,5 +273,7 @@ def _without_surrogates(body: bytes) -> bytes:
     return b"".join(chunks)
 
 
-def _describe_error(error: Exception) -> str:
-    return "nested too deeply" if isinstance(error, RecursionError) else str(error).removeprefix("JSON is malformed: ")
+def _convert_error(error: Exception) -> InvalidJson:
+    if isinstance(error, RecursionError):
+        return NestedTooDeeply("nested too deeply")
+    return InvalidJson(str(error).removeprefix("JSON is malformed: "))

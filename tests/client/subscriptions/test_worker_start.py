@@ -1,5 +1,7 @@
 """The requests with which a worker starts, whose cost must not grow with the backlog."""
 
+import asyncio
+
 import pytest
 
 from durable_streams_client.errors import BadRequestError
@@ -39,3 +41,16 @@ async def test_gets_brief_subscription_from_shard_of_older_build(monkeypatch):
         assert (info.wake_stream, info.streams, info.backlog) == ("wakes/a", (), None)
         with pytest.raises(BadRequestError):
             await client.subscription("a" + forwarding.BRIEF_SUFFIX).read()
+
+
+async def test_undecodable_wake_event_does_not_end_worker():
+    async with embedded_client() as client:
+        await client.subscription("a").create("a/*", wake_stream="wakes")
+        received = asyncio.Queue()
+        async with client.worker("wakes") as worker, asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(worker.run(received.put))
+            for path in ("a/1", "a/2"):
+                await client.stream(path).create(content_type="text/plain", body="job")
+                assert (await received.get()).path == path
+                await client.stream("wakes").append(b"9" * 5000)  # Python refuses an integer of this length.
+            running.cancel()

@@ -1,4 +1,4 @@
-"""Validation of user metadata."""
+"""Validation of user metadata and of the nesting of messages."""
 
 import json
 
@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from durable_streams_cluster.api.validation import BadRequest, encode_metadata
+from durable_streams_cluster.api.validation import BadRequest, encode_append_body, encode_body, encode_metadata
 
 
 @given(st.dictionaries(st.text(max_size=10), st.text(max_size=10) | st.lists(st.integers(), max_size=3), max_size=5))
@@ -35,3 +35,27 @@ def test_rejects_metadata_number_that_overflows_a_float(number: bytes) -> None:
     encode_metadata(b'{"a":["%b",1.7e308,1e-999,true,false]}' % number, "metadata")
     with pytest.raises(BadRequest, match="too large for a 64-bit float"):
         encode_metadata(b'{"a":[%b]}' % number, "metadata")
+
+
+@pytest.mark.parametrize("encode", [encode_body, encode_append_body])
+@pytest.mark.parametrize(
+    "batch", [b"%b", b"[%b]", b'[{"a":[1]},"]]]\\"]]]\\\\",%b,2]'], ids=["alone", "first", "later"]
+)
+@pytest.mark.parametrize("level", [b"[%b]", b'{"[":%b}', b'[{},"]",%b,[]]'], ids=["arrays", "objects", "siblings"])
+def test_message_may_have_200_levels(encode, batch, level):
+    def nest(depth):
+        value = b'{"a":"[[{{"}'
+        for _ in range(depth - 2):
+            value = level % value
+        return batch % (b'{"a":%b}' % value)
+
+    assert encode(nest(200), "application/json")
+    with pytest.raises(BadRequest, match="nested more than 200 levels") as refusal:
+        encode(nest(201), "application/json")
+    assert refusal.value.code == "invalid_json"
+    assert encode(nest(201), "text/plain") == nest(201)
+
+
+def test_nesting_beyond_recursion_limit_names_same_limit():
+    with pytest.raises(BadRequest, match="nested more than 200 levels"):
+        encode_append_body(b"[" * 1_000_000 + b"]" * 1_000_000, "application/json")

@@ -228,3 +228,21 @@ def test_shared_marks_do_not_change_the_result_of_a_scan(monkeypatch: pytest.Mon
         for count in (*range(0, 23, 5), *range(22, -1, -1)):
             assert scan(count, max_steps, marks) == scan(count, max_steps, [])
         assert marks
+
+
+def measure_depth(value):
+    if not isinstance(value, list | dict):
+        return 0
+    children = value.values() if isinstance(value, dict) else value
+    return 1 + max(map(measure_depth, children), default=0)
+
+
+TRICKY_TEXT = st.text('[]{}"\\a', max_size=4)
+
+
+@given(st.recursive(TRICKY_TEXT, lambda inner: st.lists(inner) | st.dictionaries(TRICKY_TEXT, inner)))
+def test_depth_check_is_exact(value):
+    record = b",".join([json.dumps([value]).encode()] * 70)
+    depth = measure_depth([value])
+    assert not json_mode.exceeds_depth(record, depth)
+    assert json_mode.exceeds_depth(record, depth - 1)
