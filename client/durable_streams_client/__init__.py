@@ -74,6 +74,7 @@ from durable_streams_client.errors import (
     TxidNotObservedError,
     UnavailableError,
     UnsupportedPartError,
+    UpgradeIncompleteError,
     WebhookVerificationError,
     WorkLostError,
 )
@@ -199,6 +200,7 @@ __all__ = [
     "TxidNotObservedError",
     "UnavailableError",
     "UnsupportedPartError",
+    "UpgradeIncompleteError",
     "WebhookVerificationError",
     "WorkItem",
     "WorkLostError",

@@ -39,6 +39,7 @@
     ├── OverloadedError             retryable         the server is applying backpressure
     │   └── StorageFullError        retryable         the cluster is low on disk space
     ├── UnavailableError            retryable         the cluster is unreachable or has no leader
+    │   └── UpgradeIncompleteError                    the request needs an upgrade of the cluster
     ├── OutcomeUnknownError         maybe_applied     the request may or may not have taken effect
     └── ClientClosedError                             the client is closed, or a fork copied the object
 
@@ -359,6 +360,16 @@ class UnavailableError(DurableStreamError):
 
     code = "unavailable"
     retryable = True
+
+
+class UpgradeIncompleteError(UnavailableError):
+    """The request needs a feature that the cluster does not support yet. Nothing was stored.
+
+    The SDK does not retry it, because an upgrade is complete only one hour after the last node.
+    """
+
+    code = "upgrade_incomplete"
+    retryable = False
 
 
 class OutcomeUnknownError(DurableStreamError):

@@ -181,6 +181,7 @@ def deployment(tmp_path: Path) -> Iterator[Deployment]:
 
 def assert_refused(response: httpx.Response, reason: str) -> None:
     assert response.status_code == 503, response.text
+    assert response.json()["error"]["code"] == "upgrade_incomplete"
     assert reason in response.text
 
 

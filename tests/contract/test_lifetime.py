@@ -265,7 +265,7 @@ class TestResponseStreams:
         ("refusal", "status"),
         [
             (rejection(400, "bad_request", "Stream-TTL is not supported on PATCH"), 200),
-            (rejection(503, "unavailable", "the write needs feature level 2"), 200),
+            (rejection(503, "upgrade_incomplete", "try again in an hour"), 200),
             (rejection(503, "unavailable", "no leader"), 503),
             (rejection(504, "outcome_unknown", "no quorum"), 503),
         ],

@@ -68,14 +68,6 @@ def has_time_to_retry(last_attempt_s: float, remaining_s: float) -> bool:
     return last_attempt_s < SLOW_ATTEMPT_S or remaining_s > last_attempt_s
 
 
-def needs_upgrade(error: DurableStreamError) -> bool:
-    """Return whether the cluster has refused a new kind of write because its upgrade is not complete.
-
-    That takes at least an hour, so a retry is pointless. The server reports the cause only as text.
-    """
-    return "needs feature level" in str(error) or "has the format of a newer version" in str(error)
-
-
 class Backoff:
     """Exponential backoff with jitter."""
 

@@ -325,7 +325,8 @@ class Stream:
             MetadataVersionMismatchError: ``if_match`` is outdated.
             StreamNotFoundError: The stream does not exist.
             BadRequestError: The lifetime is invalid, or the server is too old.
-            UnavailableError: The cluster is unreachable, or below feature level 2.
+            UpgradeIncompleteError: The cluster is below feature level 2.
+            UnavailableError: The cluster is unreachable.
             OutcomeUnknownError: Call ``head`` to find out.
         """
         if [ttl_s is not None, expires_at_ms is not None, bool(never)].count(True) != 1:

@@ -17,7 +17,7 @@ const LOGOUT_ATTEMPT_TIMEOUT_MS = 20_000;
 /** The statuses after which another node may succeed. 0 means that there was no response. */
 const FAILOVER_STATUSES = [0, 502, 503, 504];
 /** The server's codes for a 5xx status after which nothing was stored. A proxy's 5xx status proves nothing. */
-const NOT_STORED_CODES = ["unavailable", "storage_full"];
+const NOT_STORED_CODES = ["unavailable", "storage_full", "upgrade_incomplete"];
 const DEPLOYMENT = "stream-deployment";
 const MIN_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
@@ -180,7 +180,8 @@ export class Cluster {
         }
         const retryAfterMs = 1000 * Number(error.headers.get("retry-after")) || 0;
         const delayMs = Math.max(retryAfterMs, backoffMs * (0.5 + Math.random() / 2));
-        if (!error.isTemporary || Date.now() + delayMs > deadlineMs) throw error;
+        const isWorthRetrying = error.isTemporary && error.code !== "upgrade_incomplete"; // That lasts an hour.
+        if (!isWorthRetrying || Date.now() + delayMs > deadlineMs) throw error;
         // The caller of a request that outlasts the default timeout may never get an error.
         if (Date.now() > warnAtMs) this.#warn(`a request to the cluster keeps failing (retrying): ${error.message}`);
         await sleep(delayMs, signal);

@@ -208,3 +208,10 @@ test("does not repeat a plain append whose response times out", async () => {
   const cluster = new Cluster({ url: "http://a", fetch: hang });
   await assert.rejects(append(cluster, { attemptTimeoutMs: 1 }), UNKNOWN_OUTCOME);
 });
+
+test("does not repeat a write that needs an upgrade of the cluster", async (t) => {
+  const node = await new Node(t, "a").start();
+  node.serve = respondWith(503, "upgrade_incomplete");
+  await assert.rejects(append(new Cluster({ url: node.url })), { code: "upgrade_incomplete" });
+  assert.equal(node.requestCount, 1);
+});

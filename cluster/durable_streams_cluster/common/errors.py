@@ -8,7 +8,8 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
     ├── StorageFull       retryable        the disk is almost full
     ├── Unavailable       retryable        there is no leader, or this node is starting
     │   ├── Overtaken                      a router cannot resend the write without reordering it
-    │   ├── UnknownFormat                  a newer build sent or stored something that this one does not know
+    │   ├── UpgradeIncomplete              the request needs a feature level that the cluster has not reached
+    │   │   └── UnknownFormat              a newer build sent or stored something that this one does not know
     │   └── WrongShard                     the stream belongs to another shard
     ├── DataLoss                           data is missing from the bucket, or damaged
     ├── ShuttingDown      retryable        this node is draining
@@ -91,7 +92,11 @@ class Overtaken(Unavailable):
     """A router cannot resend a write, because a later write to its stream has an outcome. Nothing was stored."""
 
 
-class UnknownFormat(Unavailable):
+class UpgradeIncomplete(Unavailable):
+    """The request uses something that not all nodes support yet. Nothing was stored."""
+
+
+class UnknownFormat(UpgradeIncomplete):
     """A message or a record from a newer build has a field, a tag or a value that this build does not know."""
 
     @classmethod

@@ -18,6 +18,7 @@ from durable_streams_cluster.common.errors import (
     OverQuota,
     StorageFull,
     Unauthenticated,
+    UpgradeIncomplete,
 )
 from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.common.tracebacks import drop_tracebacks
@@ -73,6 +74,7 @@ GRPC_STATUS_NAMES: Final[Mapping[Error.Code.ValueType, str]] = {
     Error.OVERLOADED: "RESOURCE_EXHAUSTED",
     Error.STORAGE_FULL: "RESOURCE_EXHAUSTED",
     Error.UNAVAILABLE: "UNAVAILABLE",
+    Error.UPGRADE_INCOMPLETE: "UNAVAILABLE",
     Error.OUTCOME_UNKNOWN: "UNKNOWN",
     Error.DATA_LOSS: "DATA_LOSS",
     Error.UNAUTHENTICATED: "UNAUTHENTICATED",
@@ -130,6 +132,8 @@ def _encode_cluster_error(error: ClusterError) -> Error:
     elif isinstance(error, StorageFull):
         code = Error.STORAGE_FULL
         retry_after_s = error.retry_after_s
+    elif isinstance(error, UpgradeIncomplete):
+        code = Error.UPGRADE_INCOMPLETE
     elif isinstance(error, OverQuota):
         code = Error.QUOTA_EXCEEDED
         retry_after_s = 0

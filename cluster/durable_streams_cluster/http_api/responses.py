@@ -20,6 +20,7 @@ from durable_streams_cluster.common.errors import (
     OverQuota,
     StorageFull,
     Unauthenticated,
+    UpgradeIncomplete,
 )
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.tracebacks import drop_tracebacks
@@ -193,6 +194,8 @@ def from_error(
             return problem(409, "outcome_unknown", str(error))
         extra = (integer_header(b"producer-expected-seq", producer.seq),) if producer is not None else ()
         return problem(504, "outcome_unknown", str(error), extra)
+    if isinstance(error, UpgradeIncomplete):
+        return problem(503, "upgrade_incomplete", str(error), (integer_header(b"retry-after", 1),))
     return problem(503, "unavailable", str(error), (integer_header(b"retry-after", 1),))
 
 

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from durable_streams_cluster.common.errors import NewerBuildRequired, Unavailable
+from durable_streams_cluster.common.errors import NewerBuildRequired, UpgradeIncomplete
 from durable_streams_cluster.common.formats import ADDED_AT_LEVEL, find_addition
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.streams.commands import Command
@@ -56,9 +56,9 @@ class FeatureLevels:
             )
 
     def check_command(self, command: Command) -> None:
-        """Raise ``Unavailable`` if a command uses something that the shard's level does not allow yet."""
+        """Raise ``UpgradeIncomplete`` if a command uses something that the shard's level does not allow yet."""
         if (name := find_addition(command, self.applied)) is not None:
-            raise Unavailable(
+            raise UpgradeIncomplete(
                 f"the write needs feature level {ADDED_AT_LEVEL[name]} ({name}), but the shard is at level "
                 f"{self.applied}: the leader activates a new level one hour after all nodes have been upgraded; "
                 "nothing was stored"

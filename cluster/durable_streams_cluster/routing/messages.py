@@ -37,6 +37,7 @@ from durable_streams_cluster.common.errors import (
     Unauthenticated,
     Unavailable,
     UnknownFormat,
+    UpgradeIncomplete,
 )
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.formats import EncodedStruct, encode_msgpack, is_from_newer_build
@@ -329,6 +330,8 @@ def decode_result(kind: str, body: bytes) -> Any:
         # A newer build may name a limit that this one does not know.
         limit = Limit.__members__.get(str(limit_name), Limit.LINK_REQUESTS)
         return Overloaded(limit, str(problem), int(retry_after_s))
+    if result.name == Unavailable.__name__ and result.arguments[1:] == (UpgradeIncomplete.__name__,):
+        return UpgradeIncomplete(result.arguments[0])
     if result.name not in _ERROR_TYPES:
         raise UnknownFormat.describe("the node's response", f"unknown error {result.name!r}")
     return _ERROR_TYPES[result.name](*result.arguments)
@@ -348,5 +351,8 @@ def _to_failure(error: ClusterError | BadRequest) -> _Failure:
             return _Failure(name, (str(error), error.required_scope))
         case Unauthenticated():
             return _Failure(Unauthenticated.__name__, (str(error), int(error.has_credentials)))
+        case UpgradeIncomplete():
+            # The receiver may be an older build, which would turn an unknown name into an unknown outcome.
+            return _Failure(name, (str(error), UpgradeIncomplete.__name__))
         case _:
             return _Failure(name, (str(error),))

@@ -1946,6 +1946,10 @@ class Error(_message.Message):
         """The write would exceed a quota of the stream's owner. Nothing was stored. A retry fails until the owner removes
         data or gets a larger quota.
         """
+        UPGRADE_INCOMPLETE: Error._Code.ValueType  # 32
+        """The request needs a feature level that the cluster has not reached. Nothing was stored. A retry fails until one
+        hour after all nodes have been upgraded.
+        """
 
     class Code(_Code, metaclass=_CodeEnumTypeWrapper): ...
     CODE_UNSPECIFIED: Error.Code.ValueType  # 0
@@ -2015,6 +2019,10 @@ class Error(_message.Message):
     QUOTA_EXCEEDED: Error.Code.ValueType  # 31
     """The write would exceed a quota of the stream's owner. Nothing was stored. A retry fails until the owner removes
     data or gets a larger quota.
+    """
+    UPGRADE_INCOMPLETE: Error.Code.ValueType  # 32
+    """The request needs a feature level that the cluster has not reached. Nothing was stored. A retry fails until one
+    hour after all nodes have been upgraded.
     """
 
     CODE_FIELD_NUMBER: _builtins.int

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
+from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable, UpgradeIncomplete
 from durable_streams_cluster.routing import client_link, link_writes, messages, write_queue
 from durable_streams_cluster.routing.messages import AppendedReply, Head, Write
 from durable_streams_cluster.storage.codecs import Session
@@ -84,3 +84,10 @@ async def test_newer_outcome_is_unknown_and_does_not_block_later_writes(monkeypa
             assert isinstance(await link.client.submit(append("missing", b"x")), NotFound)
         assert isinstance(await link.client.submit(append("s", b"2")), Appended)
         assert await content(link.world, "s") == b"12"
+
+
+def test_incomplete_upgrade_crosses_link_under_name_that_every_build_knows():
+    kind, body = messages.encode_result(UpgradeIncomplete("too early"))
+    error = messages.decode_result(kind, body)
+    assert (type(error), str(error)) == (UpgradeIncomplete, "too early")
+    assert "Unavailable" in msgspec.msgpack.decode(body)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from itertools import batched
 
 from durable_streams_client.ai.chats.store import MAX_TTL_S, OPTIONAL_TIMEOUT_S, Chat, child_ttl_s
-from durable_streams_client.errors import BadRequestError, StreamNotFoundError, UnavailableError
+from durable_streams_client.errors import BadRequestError, StreamNotFoundError, UpgradeIncompleteError
 from durable_streams_client.streams.stream import Stream
 
 MAX_CONCURRENT_CHANGES = 16
@@ -83,11 +83,7 @@ async def _set_ttl_if_supported(stream: Stream, ttl_s: int | None) -> bool:
     """Return False if the cluster cannot change lifetimes yet. No chat has been kept then."""
     try:
         await _set_ttl(stream, ttl_s, OPTIONAL_TIMEOUT_S)
-    except BadRequestError:
-        return False
-    except UnavailableError as error:
-        if "feature level" not in str(error):
-            raise
+    except BadRequestError, UpgradeIncompleteError:
         return False
     return True
 

@@ -315,6 +315,7 @@ _ERRORS: Mapping[pb.Error.Code.ValueType, _ErrorFactory] = {
     pb.Error.OVERLOADED: lambda e: errors.OverloadedError(e.message, e.retry_after_ms / 1000, e.limit),
     pb.Error.STORAGE_FULL: lambda e: errors.StorageFullError(e.message, e.retry_after_ms / 1000),
     pb.Error.UNAVAILABLE: lambda e: errors.UnavailableError(e.message),
+    pb.Error.UPGRADE_INCOMPLETE: lambda e: errors.UpgradeIncompleteError(e.message),
     pb.Error.OUTCOME_UNKNOWN: lambda e: errors.OutcomeUnknownError(e.message),
     pb.Error.UNAUTHENTICATED: lambda e: errors.AuthenticationError(e.message),
     pb.Error.PERMISSION_DENIED: lambda e: errors.PermissionDeniedError(e.message),

@@ -28,7 +28,6 @@ from durable_streams_client._internal.retry import (
     SLOW_ATTEMPT_S,
     Backoff,
     has_time_to_retry,
-    needs_upgrade,
     to_unknown_outcome,
 )
 from durable_streams_client._internal.tenants import find_tenant
@@ -430,13 +429,10 @@ class Writer:
     def _on_error(self, operation: _Operation, outcome: DurableStreamError) -> None:
         """Retry or fail an operation that the node has answered with an error."""
         match outcome:
-            case errors.UnavailableError() if operation.message.HasField("set_lifetime") and needs_upgrade(outcome):
-                outcome.retryable = False
+            case errors.StorageFullError() | errors.UpgradeIncompleteError():
                 self._complete(operation, outcome)
             case errors.UnavailableError():
                 self._on_unavailable(operation, outcome)
-            case errors.StorageFullError():
-                self._complete(operation, outcome)
             case errors.OverloadedError():
                 self._last_error = str(outcome)
                 self._on_overloaded(operation, outcome.retry_after_s)

@@ -532,6 +532,7 @@ _ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     "overloaded": lambda e: errors.OverloadedError(e.message, e.retry_after_s, e.limit),
     "storage_full": lambda e: errors.StorageFullError(e.message, e.retry_after_s),
     "unavailable": lambda e: errors.UnavailableError(e.message),
+    "upgrade_incomplete": lambda e: errors.UpgradeIncompleteError(e.message),
     "outcome_unknown": lambda e: errors.OutcomeUnknownError(e.message),
     "OUTCOME_UNKNOWN": lambda e: errors.OutcomeUnknownError(e.message),
 }

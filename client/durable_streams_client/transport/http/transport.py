@@ -15,7 +15,7 @@ from durable_streams_client import errors
 from durable_streams_client._internal.lengths import (
     check_length,
 )
-from durable_streams_client._internal.retry import RequestKind, needs_upgrade
+from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice, with_advice
@@ -266,17 +266,7 @@ class HttpTransport:
     async def set_lifetime(self, request: SetLifetimeRequest, timeout_s: float) -> str:
         """Send a PATCH with ``Stream-TTL`` or ``Stream-Expires-At``."""
         headers = codec.set_lifetime_headers(request)
-        deadline_s = loop_time() + timeout_s
-
-        async def attempt() -> codec.Response:
-            try:
-                return await self._attempt("PATCH", request.path, headers, b"", None, deadline_s)
-            except errors.UnavailableError as error:
-                if needs_upgrade(error):
-                    error.retryable = False
-                raise
-
-        response, _ = await retry_request(attempt, RequestKind.WRITE, deadline_s)
+        response = await self._request("PATCH", request.path, loop_time() + timeout_s, headers)
         return response.require_header("stream-metadata-version")
 
     async def revoke_tokens(self, subject: str, issued_before_s: float, timeout_s: float) -> None:

@@ -26,7 +26,7 @@ const MAX_STREAM_TTL_SECONDS = 10 * 365 * 24 * 3600;
 /** A long poll renews only the chat's own stream while it waits, and that stream must expire first. */
 const CHILD_TTL_MARGIN_SECONDS = 60;
 export const MARKER_PREFIX = "share/";
-/** How long a page's request waits for a change of a TTL, which a cluster below feature level 2 keeps refusing. */
+/** How long a page's request waits for a change of a TTL. */
 const TTL_CHANGE_TIMEOUT_MS = 5000;
 
 /**
@@ -164,7 +164,7 @@ export class ChatStore {
       await this.setTtl(path, ttlSeconds, TTL_CHANGE_TIMEOUT_MS);
       return true;
     } catch (error) {
-      if (!(error instanceof ClusterError && (error.status === 400 || error.message.includes("feature level"))))
+      if (!(error instanceof ClusterError && (error.status === 400 || error.code === "upgrade_incomplete")))
         throw error;
       return false;
     }

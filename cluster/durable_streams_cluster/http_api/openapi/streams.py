@@ -103,6 +103,7 @@ _CHALLENGE = Header("WWW-Authenticate", "The bearer challenge. After a 403, it n
 
 OVERLOADED = Error(429, "overloaded", [_RETRY_AFTER])
 UNAVAILABLE = Error(503, "unavailable", [_RETRY_AFTER])
+UPGRADE_INCOMPLETE = Error(503, "upgrade_incomplete", [_RETRY_AFTER])
 API_ERRORS = (
     Error(400, "bad_request"),
     Error(401, "unauthenticated", [_CHALLENGE]),
@@ -410,6 +411,7 @@ _UPDATE = Operation(
         _EXISTS,
         Error(413, "stream_full"),
         DATA_LOSS,
+        UPGRADE_INCOMPLETE,
     ],
 )
 _DELETE = Operation(
