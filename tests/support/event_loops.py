@@ -3,7 +3,10 @@
 import asyncio
 import functools
 import selectors
-from collections.abc import Awaitable, Callable
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 import uvloop
@@ -62,6 +65,19 @@ LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "uvloop": uvloop.new_event_loop,
     "virtual": VirtualTimeLoop,
 }
+
+
+@contextmanager
+def occupy_default_executor() -> Iterator[None]:
+    """Keep every thread of the running loop's default executor busy."""
+    released = threading.Event()
+    executor = ThreadPoolExecutor(max_workers=1)
+    asyncio.get_running_loop().set_default_executor(executor)
+    executor.submit(released.wait)
+    try:
+        yield
+    finally:
+        released.set()
 
 
 def on_new_loop(

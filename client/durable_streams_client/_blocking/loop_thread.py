@@ -1,6 +1,5 @@
 """The background event loop of a blocking client, and its behavior on interrupts, forks and exit."""
 
-import _socket
 import asyncio
 import atexit
 import contextlib
@@ -12,14 +11,15 @@ from functools import partial
 from typing import Any
 
 from durable_streams_client._blocking.exit_flush import flush_at_exit, running_loops
-from durable_streams_client._blocking.threads import (
+from durable_streams_client._internal.dns import start_lookup
+from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal, is_gevent_patched
+from durable_streams_client._internal.threads import (
     NativeLock,
     ThreadFuture,
     call_in_thread,
     create_hub,
     start_thread,
 )
-from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal, is_gevent_patched
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
 from durable_streams_client.streams.iterators import ShieldedIterator
 
@@ -65,13 +65,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
         proto: int = 0,
         flags: int = 0,
     ) -> Any:
-        # Bypass monkey patching. The patched function would start a hub and a thread pool for each lookup.
-        look_up = partial(_socket.getaddrinfo, host, port, family, type, proto, flags)
-        try:
-            addresses = self.run_in_executor(None, look_up)
-        except RuntimeError:  # Executors reject work once the main thread has ended, but a flush may need to connect.
-            return look_up()
-        return await addresses
+        return await asyncio.wrap_future(start_lookup(host, port, family, type, proto, flags))
 
 
 class LoopThread:

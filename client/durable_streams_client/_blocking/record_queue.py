@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from durable_streams_client._blocking.loop_thread import LoopThread
-from durable_streams_client._blocking.threads import ThreadFuture, yield_to_greenlets
+from durable_streams_client._internal.threads import ThreadFuture, yield_to_greenlets
 from durable_streams_client.streams.producer import BUFFERED_RECORD_OVERHEAD_BYTES, Producer
 from durable_streams_client.streams.unflushed import RecordFuture
 from durable_streams_client.types import AppendResult

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 from durable_streams_client._blocking.bases import Wrapper
 from durable_streams_client._blocking.loop_thread import LoopThread
-from durable_streams_client._blocking.threads import yield_to_greenlets
+from durable_streams_client._internal.threads import yield_to_greenlets
 from durable_streams_client.state import db, rows
 
 

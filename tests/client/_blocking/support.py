@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from durable_streams_client._blocking.loop_thread import LoopThread
-from durable_streams_client._blocking.threads import ThreadFuture
+from durable_streams_client._internal.threads import ThreadFuture
 
 TIMEOUT_S = 20
 

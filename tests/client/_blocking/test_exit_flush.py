@@ -33,7 +33,7 @@ def run_program(target, source, *, is_closed=False):
     with sync.Client(target) as client:
         stream = client.stream(f"exit/{uuid4()}", content_type="text/plain")
         stream.create(closed=is_closed)
-        # A host name needs a lookup, which normally runs in an executor.
+        # A host name needs a lookup, which normally runs in a new thread.
         command = [sys.executable, "-c", PRELUDE + source, target.replace("127.0.0.1", "localhost"), stream.path]
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         return result.stderr, stream.read_all().data.decode(), stream.head()

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from durable_streams_client import sync
-from durable_streams_client._blocking import threads
 from durable_streams_client._blocking.loop_thread import LoopThread
-from durable_streams_client._blocking.threads import ThreadFuture
+from durable_streams_client._internal import threads
+from durable_streams_client._internal.threads import ThreadFuture
 from durable_streams_client.state import StateSchema
 from durable_streams_client.state import sync as state_sync
 from durable_streams_client.subscriptions.claim import Claim

@@ -8,6 +8,7 @@ import pytest
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_client.transport.tls import Tls
 from tests.support.certificates import CertificateAuthority
+from tests.support.event_loops import occupy_default_executor
 
 
 async def test_new_calls_use_reloaded_certificates(tmp_path: Path) -> None:
@@ -33,5 +34,18 @@ async def test_new_calls_use_reloaded_certificates(tmp_path: Path) -> None:
         Path(files.key).write_bytes(authority.issue("another").key)
         with pytest.raises(OSError, match=r"KEY_VALUES_MISMATCH|key values mismatch"):
             await transport.reload_tls()
+    finally:
+        await transport.aclose()
+
+
+@pytest.mark.loop("asyncio", timeout_s=10)
+async def test_reloads_while_default_executor_is_busy(tmp_path):
+    authority = CertificateAuthority(tmp_path)
+    files = authority.files("client")
+    transport = GrpcTransport(["127.0.0.1:1"], tls=Tls(files.certificate, files.certificate, files.key))
+    authority.write("client", authority.issue("new"))
+    try:
+        with occupy_default_executor():
+            assert await transport.reload_tls()
     finally:
         await transport.aclose()

@@ -2,9 +2,7 @@
 
 import asyncio
 import ssl
-import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -21,6 +19,7 @@ from durable_streams_client.ai.proxies.read_proxy import ReadProxy
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from tests.support import certificates
 from tests.support.certificates import CertificateAuthority
+from tests.support.event_loops import occupy_default_executor
 
 Send = Callable[[], Awaitable[object]]
 Connect = Callable[[str, Tls], AbstractAsyncContextManager[Send]]
@@ -170,14 +169,8 @@ async def test_trusts_added_ca_while_key_is_invalid(tmp_path: Path) -> None:
 
 async def test_reloads_while_default_executor_is_busy(tmp_path: Path) -> None:
     authority = CertificateAuthority(tmp_path)
-    released = threading.Event()
-    executor = ThreadPoolExecutor(max_workers=1)
-    asyncio.get_running_loop().set_default_executor(executor)
     async with serve_https(authority) as (url, names), connect_async(url, create_client_tls(authority)) as send:
         authority.write("client", authority.issue("renewed"))
-        executor.submit(released.wait)
-        try:
+        with occupy_default_executor():
             await send()
-        finally:
-            released.set()
     assert names == ["renewed"]

@@ -17,6 +17,7 @@ from durable_streams_client._internal.lengths import (
     MAX_FIELD_LENGTH,
 )
 from durable_streams_client._internal.retry import RequestKind
+from durable_streams_client._internal.threads import call_in_thread
 from durable_streams_client.transport.advice import find_advice
 from durable_streams_client.transport.base import EmitEvent, OnChange
 from durable_streams_client.transport.clock import loop_time
@@ -467,10 +468,14 @@ class GrpcTransport:
         Raises:
             OSError: A file cannot be read, or the key does not match the certificate. The old credentials stay in use.
         """
-        if self._tls is None or (files := await asyncio.to_thread(self._tls.read)) == self._tls_files:
+        if self._tls is None:
+            return False
+        # The application may keep every thread of the loop's default executor busy.
+        files = await asyncio.wrap_future(call_in_thread(self._tls.read))
+        if files == self._tls_files:
             return False
         # Validate the pair: during a rotation, the key and the certificate may not match yet.
-        await asyncio.to_thread(self._tls.for_http)
+        await asyncio.wrap_future(call_in_thread(self._tls.for_http))
         self.replace_tls(*files)
         return True
 

@@ -38,7 +38,7 @@ MAX_HEADER_BYTES = 100 * 1024
 """The maximum size of one header of a response, such as ``Stream-Metadata``."""
 MAX_HEADERS = 1000
 LAZY_IMPORTS = ("concurrent.futures.thread", "encodings.idna")
-"""The modules that asyncio and ``socket`` import during the first request."""
+"""The modules that asyncio and ``socket`` import when they first use a thread or a host name."""
 
 _URL = re.compile(r"(?P<origin>[^/]*//[^/?#]*)(?P<target>[^#]*)")
 _URL_CHARACTERS = "%/?:@!$&'()*+,;=[]\\^|"

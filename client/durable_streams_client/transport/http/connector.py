@@ -1,7 +1,6 @@
 """The pool of connections under an aiohttp session."""
 
 import asyncio
-import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
@@ -9,11 +8,11 @@ from http.cookies import Morsel
 from typing import Any
 
 import aiohttp
-from aiohttp.abc import ResolveResult
 from aiohttp.connector import Connection
 
 from durable_streams_client.transport.http.default_cas import default_ssl_context
 from durable_streams_client.transport.http.pooled_protocol import PooledProtocol
+from durable_streams_client.transport.http.resolver import Resolver
 
 CONNECT_TIMEOUT_S = 5.0
 MAX_IDLE_S = 4.0
@@ -69,7 +68,10 @@ class Connector(WithoutFinalizer, aiohttp.TCPConnector):
 
     def __init__(self, get_ssl_context: Callable[[], ssl.SSLContext], max_connections: int | None) -> None:
         super().__init__(
-            limit=max_connections or 0, keepalive_timeout=MAX_IDLE_S, resolver=_Resolver(), use_dns_cache=False
+            limit=max_connections or 0,
+            keepalive_timeout=MAX_IDLE_S,
+            resolver=Resolver(CONNECT_TIMEOUT_S),
+            use_dns_cache=False,
         )
         self._get_server_context = get_ssl_context
         self._factory = partial(PooledProtocol, loop=asyncio.get_running_loop())  # type: ignore[assignment]
@@ -96,19 +98,6 @@ class Connector(WithoutFinalizer, aiohttp.TCPConnector):
         if type(context) in ssl.SSLContext.__bases__:
             context.__class__ = ssl.SSLContext  # asyncio's ``start_tls`` rejects the class that gevent has replaced.
         return context
-
-
-class _Resolver(aiohttp.ThreadedResolver):
-    """The system's resolver, with a timeout. aiohttp's default would be aiodns, if that is installed."""
-
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
-    ) -> list[ResolveResult]:
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                return await super().resolve(host, port, family)
-        except TimeoutError:
-            raise socket.gaierror(socket.EAI_AGAIN, f"the lookup of {host} timed out") from None
 
 
 def _is_sendable(cookie: Morsel[str]) -> bool:
