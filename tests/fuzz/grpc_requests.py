@@ -19,7 +19,7 @@ from durable_streams_cluster.streams.commands import Append, RenewLease, Replace
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS, make_stub
 from tests.fuzz.requests import LIMITS, assert_storable, check_user_metadata
-from tests.support.virtual_time_node import append, create, simulate, start_node
+from tests.support.virtual_time_node import WALL_START_MS, append, create, simulate, start_node
 
 
 def check_write_batch(data: bytes) -> None:
@@ -50,17 +50,17 @@ def _check_request(request: pb.WriteRequest) -> None:
             assert command.ttl_s is None or command.expires_at_ms is None
             check_user_metadata(command.user_metadata, request.create.metadata.encode())
         case "replace_metadata":
-            command = wire.decode_small_write(request.replace_metadata, LIMITS)
+            command = wire.decode_small_write(request.replace_metadata, LIMITS, WALL_START_MS)
             assert isinstance(command, ReplaceMetadata)
             check_user_metadata(command.user_metadata, request.replace_metadata.metadata.encode())
         case "set_lifetime":
-            command = wire.decode_small_write(request.set_lifetime, LIMITS)
+            command = wire.decode_small_write(request.set_lifetime, LIMITS, WALL_START_MS)
             assert command.ttl_s is None or command.expires_at_ms is None
             check_user_metadata(command.user_metadata, request.set_lifetime.metadata.encode())
         case "trim":
-            command = wire.decode_small_write(request.trim, LIMITS)
+            command = wire.decode_small_write(request.trim, LIMITS, WALL_START_MS)
         case "renew_lease":
-            renewal = wire.decode_small_write(request.renew_lease, LIMITS)
+            renewal = wire.decode_small_write(request.renew_lease, LIMITS, WALL_START_MS)
             assert isinstance(renewal, RenewLease)
             assert renewal.duration_ms is None or MIN_LEASE_MS <= renewal.duration_ms <= MAX_LEASE_MS
             assert len(renewal.final_message or b"") <= MAX_FINAL_MESSAGE_BYTES

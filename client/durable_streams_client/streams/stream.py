@@ -324,7 +324,7 @@ class Stream:
         Raises:
             MetadataVersionMismatchError: ``if_match`` is outdated.
             StreamNotFoundError: The stream does not exist.
-            BadRequestError: The lifetime is invalid, or the server is too old.
+            BadRequestError: The lifetime is invalid (such as 0, or over a minute ago), or the server is too old.
             UpgradeIncompleteError: The cluster is below feature level 2.
             UnavailableError: The cluster is unreachable.
             OutcomeUnknownError: Call ``head`` to find out.

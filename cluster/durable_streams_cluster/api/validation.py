@@ -8,6 +8,7 @@ before anything is stored.
 import json
 import math
 import re
+from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any
 
@@ -26,7 +27,13 @@ from durable_streams_cluster.common.limits import (
 )
 from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.streams import json_mode, offsets
-from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, CommandProperties, Trim, WriteCommand
+from durable_streams_cluster.streams.commands import (
+    COMMAND_PROPERTIES,
+    CommandProperties,
+    SetLifetime,
+    Trim,
+    WriteCommand,
+)
 from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_proto.slots import DIRECTORY_STREAM
@@ -37,6 +44,8 @@ TOO_LARGE = "too_large"
 
 EXPIRES_AT_LIMIT_MS = 253_402_300_800_000
 """The start of the year 10000 in Unix milliseconds, which is the exclusive upper bound on expiry times."""
+EXPIRES_AT_TOLERANCE_MS = 60_000
+"""The maximum age of a new expiry time in a change of lifetime. It allows for clock skew and delayed requests."""
 
 MAX_READ_COUNT = 10_000
 """The maximum value of the read parameters ``tail`` and ``limit``."""
@@ -169,6 +178,19 @@ def check_lifetime_is_changeable(path: str) -> None:
     """Reject a change to the lifetime of an internal stream, which the feature that owns it manages."""
     if path.startswith(RESERVED_PREFIX):
         raise BadRequest("path", "begins with __ds, so its lifetime cannot be changed")
+
+
+def check_lifetime_has_not_ended(command: SetLifetime, now_ms: int, ttl_field: str, expires_at_field: str) -> None:
+    """Reject a change of lifetime that would delete the stream, as a mistyped year or a wrong unit does.
+
+    The state machine must not check this, because the log may hold such commands that were applied.
+    """
+    advice = "to delete a stream, use DELETE"
+    if command.ttl_s == 0:
+        raise BadRequest(ttl_field, f"is 0, which would expire the stream at once; {advice}")
+    if command.expires_at_ms is not None and command.expires_at_ms < now_ms - EXPIRES_AT_TOLERANCE_MS:
+        expires_at = datetime.fromtimestamp(command.expires_at_ms // 1000, UTC)
+        raise BadRequest(expires_at_field, f"is in the past ({expires_at:%Y-%m-%dT%H:%M:%SZ}); {advice}")
 
 
 def check_single_expiry(ttl_s: int | None, expires_at_ms: int | None, field: str, other_field: str) -> None:

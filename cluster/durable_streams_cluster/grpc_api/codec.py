@@ -92,8 +92,8 @@ def body_size(request: WriteOperation) -> int:
             return len(request.final_message)
 
 
-def decode_small_write(request: SmallWrite, limits: Limits) -> WriteCommand:
-    """Validate a request and convert it to a command."""
+def decode_small_write(request: SmallWrite, limits: Limits, now_ms: int) -> WriteCommand:
+    """Validate a request and convert it to a command. ``now_ms`` is the Unix time."""
     match request:
         case pb.DeleteRequest():
             return Delete(request.path)
@@ -102,7 +102,7 @@ def decode_small_write(request: SmallWrite, limits: Limits) -> WriteCommand:
         case pb.ReplaceMetadataRequest():
             return _decode_replace_metadata(request)
         case pb.SetLifetimeRequest():
-            return _decode_set_lifetime(request)
+            return _decode_set_lifetime(request, now_ms)
         case pb.RenewLeaseRequest():
             return _decode_renew_lease(request, limits)
 
@@ -188,7 +188,7 @@ def _decode_replace_metadata(request: pb.ReplaceMetadataRequest) -> ReplaceMetad
     )
 
 
-def _decode_set_lifetime(request: pb.SetLifetimeRequest) -> SetLifetime:
+def _decode_set_lifetime(request: pb.SetLifetimeRequest, now_ms: int) -> SetLifetime:
     """Validate a change of lifetime and convert it to a command."""
     validation.check_lifetime_is_changeable(request.path)
     ttl_s, expires_at_ms = _decode_lifetime(request)
@@ -197,7 +197,7 @@ def _decode_set_lifetime(request: pb.SetLifetimeRequest) -> SetLifetime:
     stream_id = None
     if request.HasField("expected_stream_id"):
         stream_id = validation.validate_stream_id(request.expected_stream_id, "expected_stream_id")
-    return SetLifetime(
+    command = SetLifetime(
         request.path,
         ttl_s,
         expires_at_ms,
@@ -205,6 +205,8 @@ def _decode_set_lifetime(request: pb.SetLifetimeRequest) -> SetLifetime:
         validation.parse_metadata_precondition(request.if_match if request.HasField("if_match") else None, "if_match"),
         expected_stream_id=stream_id,
     )
+    validation.check_lifetime_has_not_ended(command, now_ms, "ttl_s", "expires_at_ms")
+    return command
 
 
 def _decode_lifetime(request: pb.CreateRequest | pb.SetLifetimeRequest) -> tuple[int | None, int | None]:

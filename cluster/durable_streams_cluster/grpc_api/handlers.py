@@ -20,6 +20,7 @@ from durable_streams_cluster.api.page_reservation import release_page
 from durable_streams_cluster.api.prefix_watch import KnownStreamsLimit, PrefixWatch
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.principal import Principal
+from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.common.named_limits import Limit
@@ -97,6 +98,7 @@ class StreamsHandlers:
         backend: Resolved when the node joins a cluster. Until then, handlers that need it raise ``Unavailable``.
         budget: The response budget, shared with the HTTP frontend.
         limits: Request limits.
+        clock: For the validation of expiry times.
         metrics: Receives the metrics of appends and reads.
         span_factory: None if tracing is disabled.
     """
@@ -107,6 +109,7 @@ class StreamsHandlers:
         backend: WriteOnce[StreamsBackend],
         budget: ResponseBudget,
         limits: Limits,
+        clock: Clock,
         metrics: Metrics,
         span_factory: SpanFactory | None,
     ) -> None:
@@ -115,6 +118,7 @@ class StreamsHandlers:
         self.budget = budget
         metrics.limit_registry.register(Limit.RESPONSE_BYTES, budget.measure)
         self._limits = limits
+        self._clock = clock
         self._metrics = metrics
         self._write_sampler = LatencySampler(metrics.grpc_call_seconds["Write"], metrics.monotonic_ns)
         self.span_factory = span_factory
@@ -371,7 +375,7 @@ class StreamsHandlers:
                     return partial(self._decode_fork_with_data, request, fork, owner)
                 return await self._decode_create(request, fork, None, owner)
             case _:
-                return codec.decode_small_write(request, limits)
+                return codec.decode_small_write(request, limits, self._clock.wall_ms())
 
     async def _decode_create(
         self, request: pb.CreateRequest, fork: Fork | None, source_type: str | None, owner: str | None

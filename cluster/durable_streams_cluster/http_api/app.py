@@ -122,7 +122,7 @@ class HttpApp:
             authenticator: None disables authentication. It has no default, so that it cannot be omitted by mistake.
             budget: Shared with the listeners, which report their unsent bytes to it.
             limits: Request and response limits.
-            clock: For cursors, token expiry and rate limits.
+            clock: For cursors, expiry times and rate limits.
             rng: For jitter.
             metrics: Receives the request counts and latencies.
             public_url: Scheme, host and mount point for generated URLs. None uses those of each request.
@@ -134,6 +134,7 @@ class HttpApp:
         self._streams = streams
         self._deployment = deployment
         self._limits = limits
+        self._clock = clock
         self._metrics = metrics
         registry = metrics.limit_registry
         self._path_cache = PathCache[bytes, str](partial(paths.decode_url_path, max_bytes=limits.max_path_bytes))
@@ -526,7 +527,7 @@ class HttpApp:
         return responses.from_outcome(await self._submit(request, command))
 
     async def _set_lifetime(self, request: Request, path: str, principal: Principal) -> Response:
-        command = requests.decode_set_lifetime(path, request.headers)
+        command = requests.decode_set_lifetime(path, request.headers, self._clock.wall_ms())
         if command.user_metadata is not None:
             principal.check("append", path)
             self.auth.charge(principal, append_bytes=len(command.user_metadata))

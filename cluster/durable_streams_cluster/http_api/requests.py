@@ -241,7 +241,7 @@ def decode_replace_metadata(path: str, headers: Headers) -> ReplaceMetadata:
     return ReplaceMetadata(path, user_metadata, h.metadata_if_match(headers))
 
 
-def decode_set_lifetime(path: str, headers: Headers) -> SetLifetime:
+def decode_set_lifetime(path: str, headers: Headers, now_ms: int) -> SetLifetime:
     """Decode a PATCH request with Stream-TTL or Stream-Expires-At (a protocol extension)."""
     _reject_headers(headers, (*_LEASE_TERMS_HEADERS, "Stream-Closed"), "cannot be combined with a lifetime on PATCH")
     if has_body(headers):
@@ -250,7 +250,7 @@ def decode_set_lifetime(path: str, headers: Headers) -> SetLifetime:
     ttl_s = None if is_removed else h.ttl(headers)
     expires_at_ms = h.expires_at(headers)
     validation.check_single_expiry(0 if is_removed else ttl_s, expires_at_ms, "Stream-TTL", "Stream-Expires-At")
-    return SetLifetime(
+    command = SetLifetime(
         path,
         ttl_s,
         expires_at_ms,
@@ -258,6 +258,8 @@ def decode_set_lifetime(path: str, headers: Headers) -> SetLifetime:
         h.metadata_if_match(headers),
         expected_stream_id=h.expected_stream_id(headers),
     )
+    validation.check_lifetime_has_not_ended(command, now_ms, "Stream-TTL", "Stream-Expires-At")
+    return command
 
 
 def decode_trim(path: str, headers: Headers) -> Trim:

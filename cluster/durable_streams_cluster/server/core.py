@@ -81,6 +81,7 @@ class NodeCore:
             backend=self.grpc_backend,
             budget=ResponseBudget(config.limits),
             limits=config.limits,
+            clock=environment.clock,
             metrics=metrics,
             span_factory=span_factory,
         )

@@ -243,6 +243,7 @@ class Gateway:
             backend=self._grpc_backend,
             budget=app.budget,
             limits=limits,
+            clock=clock,
             metrics=metrics,
             span_factory=span_factory,
         )

@@ -1,14 +1,16 @@
 """``Stream.set_lifetime`` over gRPC and HTTP."""
 
+import time
 from unittest.mock import Mock
 
 import pytest
 
 from durable_streams_client import (
+    BadRequestError,
     MetadataVersionMismatchError,
     OutcomeUnknownError,
     StreamNotFoundError,
-    UnavailableError,
+    UpgradeIncompleteError,
 )
 from durable_streams_cluster.common.errors import OutcomeUnknown, UnknownFormat
 from durable_streams_cluster.driver.admission import Admission
@@ -54,6 +56,22 @@ async def test_changes_lifetime_and_metadata_only_if_conditions_hold(transport: 
         assert (head.ttl_s, head.metadata, head.metadata_version) == (600, {"a": 1}, version)
 
 
+@both_transports
+async def test_refuses_lifetime_that_has_ended(transport: str) -> None:
+    async with running_client(transport) as client:
+        stream = client.stream("s")
+        await stream.create(ttl_s=600)
+        created = await stream.head()
+        now_s = int(time.time())
+        for lifetime in ({"ttl_s": 0}, {"expires_at_ms": now_s + 3600}, {"expires_at_ms": (now_s - 61) * 1000}):
+            with pytest.raises(BadRequestError, match="DELETE"):
+                await stream.set_lifetime(**lifetime, metadata={"a": 1})
+        assert await stream.head() == created
+        await stream.set_lifetime(expires_at_ms=(now_s - 1) * 1000)
+        with pytest.raises(StreamNotFoundError):
+            await stream.head()
+
+
 async def test_requires_exactly_one_lifetime() -> None:
     async with running_client("http") as client:
         for lifetime in ({}, {"ttl_s": 0, "never": True}, {"ttl_s": 1, "expires_at_ms": FUTURE_MS}):
@@ -70,8 +88,8 @@ def refuse_at_level_1(command: SetLifetime) -> None:
 @pytest.mark.parametrize(
     ("refusal", "error", "text"),
     [
-        (refuse_at_level_1, UnavailableError, "needs feature level 2"),
-        (UnknownFormat.describe("the write", "unknown tag"), UnavailableError, "upgrade all nodes"),
+        (refuse_at_level_1, UpgradeIncompleteError, "needs feature level 2"),
+        (UnknownFormat.describe("the write", "unknown tag"), UpgradeIncompleteError, "upgrade all nodes"),
         (OutcomeUnknown("the leader failed"), OutcomeUnknownError, "the leader failed"),
     ],
     ids=["level 1", "older leader", "unknown outcome"],

@@ -10,6 +10,7 @@ import pytest
 
 from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.auth.authenticator import Authenticator
+from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, GrpcLimits, Limits
 from durable_streams_cluster.common.write_once import WriteOnce
@@ -69,6 +70,7 @@ def handlers_for(
         backend=backend,
         budget=world.app.budget,
         limits=world.limits,
+        clock=world.clock,
         metrics=world.metrics,
         span_factory=span_factory,
     )
@@ -79,6 +81,7 @@ def unjoined_handlers() -> StreamsHandlers:
         backend=WriteOnce(),
         budget=ResponseBudget(Limits()),
         limits=Limits(),
+        clock=SystemClock(),
         metrics=Metrics(),
         span_factory=None,
     )

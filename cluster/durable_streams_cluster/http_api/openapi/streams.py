@@ -368,7 +368,7 @@ _HEAD = Operation(
     },
     errors=LOOKUP_ERRORS,
 )
-_NEW_TTL = {**STRING, "pattern": "^(0|[1-9][0-9]*|none)$", "examples": ["3600", "none"]}
+_NEW_TTL = {**STRING, "pattern": "^([1-9][0-9]*|none)$", "examples": ["3600", "none"]}
 _UPDATE = Operation(
     name="updateStream",
     request="PATCH /v1/stream/{path}",
@@ -382,7 +382,7 @@ _UPDATE = Operation(
         _PATH,
         Header("Stream-Metadata", f"The new metadata: {_METADATA_RULE}", {**STRING, "examples": ["{}"]}),
         Header("Stream-TTL", "The new TTL in seconds, or `none` to remove the lifetime.", _NEW_TTL),
-        Header("Stream-Expires-At", "The new expiry time.", TIME),
+        Header("Stream-Expires-At", "The new expiry time, at most a minute ago.", TIME),
         Header("If-Match", "Change the stream only if this is the current `Stream-Metadata-Version`."),
         Header("Stream-Trim-Before", "Discard the data before this offset.", OFFSET),
         Header("Stream-Lease", "Acquire a producer lease, or renew a lease.", one_of("acquire", "renew")),
