@@ -11,8 +11,10 @@ import asyncio
 import contextlib
 import json
 import re
+import shlex
 import sys
 from collections.abc import Iterator
+from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from durable_streams_client import errors
@@ -22,7 +24,8 @@ from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.cli import common, migrate_yjs, path_types
 from durable_streams_client.cli.import_export import encode_page
 from durable_streams_client.cli.input_file import read_input_text
-from durable_streams_client.cli.output import ProgressBar, print_lines
+from durable_streams_client.cli.migrate_properties import copy_properties, is_past_expiry_time, outlives
+from durable_streams_client.cli.output import ProgressBar, print_lines, printable
 from durable_streams_client.cli.output_file import STANDARD_STREAM
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client, create_http_transport
@@ -53,8 +56,8 @@ _REST_OF_CHARACTER = re.compile(rb".[\x80-\xbf]{0,3}", re.DOTALL)
 _DESCRIPTION = """\
 Copy streams from another Durable Streams server, with their content type, expiry and closed state.
 Yjs documents are copied too, if --target is a URL.
-Run the command again to resume, or to copy new data. It never overwrites or duplicates messages, but
-it copies a changed lifetime.
+Run the command again to resume, or to copy new data. It never overwrites or duplicates messages.
+It copies a changed lifetime and changed metadata, unless the copy has a longer lifetime or additional keys.
 Offsets change. For each stream, the command prints the source's tail offset and the offset that replaces it.
 """
 _EXAMPLES = """\
@@ -62,6 +65,13 @@ examples:
   durable-streams migrate http://old:4437/v1/stream chat/1 chat/2
   durable-streams migrate http://old:4438/v1/yjs/demo/docs plan --target http://new:4437
   durable-streams migrate https://old.example.com/v1/stream --paths-from paths.txt --source-token-file token.txt"""
+
+
+class _CopyResult(NamedTuple):
+    """The result for one stream. ``is_aligned`` is false if the copy has kept its own lifetime and metadata."""
+
+    record: dict[str, object]
+    is_aligned: bool = True
 
 
 def register(root: CommandParser) -> None:
@@ -90,6 +100,7 @@ def _configure(parser: CommandParser) -> None:
         type=path_types.local_path,
         help="the source's CA (default: the system's trust store)",
     )
+    parser.add_argument("--align", action="store_true", help="also shorten a copy's lifetime and remove metadata keys")
     common.add_output_option(parser)
     common.define_client_command(parser, _migrate, _DESCRIPTION, _EXAMPLES)
 
@@ -141,9 +152,11 @@ async def _migrate(client: Client, options: argparse.Namespace) -> int:
     paths = _list_paths(options)
     pending = iter(paths.items())
     copied = 0
+    expired = 0
+    unaligned_paths: list[str] = []
 
     async def copy_pending(source: Session, progress: ProgressBar) -> None:
-        nonlocal copied
+        nonlocal copied, expired
         for target_path, path in pending:
             try:
                 result = await _copy(Stream(source, path, None), client.stream(target_path), options, progress)
@@ -152,25 +165,71 @@ async def _migrate(client: Client, options: argparse.Namespace) -> int:
                 common.report_error(": ".join([path, *getattr(error, "__notes__", ()), str(error)]), common.EXIT_FAILED)
                 if isinstance(error, errors.UnavailableError | errors.AuthenticationError):
                     return  # The remaining streams would fail in the same way.
-            else:
-                copied += 1
-                progress.clear()
-                text = "{path}: {copiedBytes} new bytes; offset {sourceOffset} is now {offset}".format_map(result)
-                print_lines(json.dumps(result) if options.output == "json" else text)
+                continue
+            progress.clear()
+            if result is None:
+                expired += 1
+                sys.stderr.write(f"{printable(path)}: skipped, because the source has expired\n")
+                continue
+            copied += 1
+            if not result.is_aligned:
+                unaligned_paths.append(path)
+            text = "{path}: {copiedBytes} new bytes; offset {sourceOffset} is now {offset}".format_map(result.record)
+            print_lines(json.dumps(result.record) if options.output == "json" else text)
 
     async with contextlib.aclosing(_open_source(options)) as source:
         with ProgressBar(sys.stderr.isatty()) as progress:
             await asyncio.gather(*(copy_pending(source, progress) for _ in range(CONCURRENT_STREAMS)))
     sys.stderr.write(f"copied {copied} of {len(paths)} streams; the source's offsets are not valid on the target\n")
-    if copied < len(paths):
-        return common.report_error("fix the errors above, and run the command again to resume", common.EXIT_FAILED)
-    return common.EXIT_OK
+    code = common.EXIT_OK
+    if copied + expired < len(paths):
+        code = common.report_error("fix the errors above, and run the command again to resume", common.EXIT_FAILED)
+    if unaligned_paths:
+        code = _report_unaligned(sorted(unaligned_paths), options)
+    return code
+
+
+def _report_unaligned(paths: list[str], options: argparse.Namespace) -> int:
+    """List the copies that have kept their lifetime and metadata, and return the exit code."""
+    code = common.report_error(
+        "these copies have a longer lifetime than the source or additional metadata keys, so only data was copied:",
+        common.EXIT_FAILED,
+    )
+    token_advice = " with the same token" if isinstance(options.token, str) else ""
+    lines = [
+        *(f"  {path}" for path in paths),
+        f"someone may have kept them; to give them the source's lifetime and metadata, run this{token_advice}:",
+        f"  {_format_align_command(paths, options)}",
+    ]
+    for line in lines:
+        sys.stderr.write(f"{printable(line)}\n")
+    return code
+
+
+def _format_align_command(paths: list[str], options: argparse.Namespace) -> str:
+    """Return the command that aligns these copies. It has no token, because the output may be logged."""
+    values = {
+        "--target": ",".join(map(redact_url, options.target)),
+        "--ca": options.ca,
+        "--cert": options.cert,
+        "--key": options.key,
+        "--source-token-file": options.source_token_file,
+        "--source-ca": options.source_ca,
+    }
+    command = ["durable-streams", "migrate", "--align"]
+    for name, value in values.items():
+        if value:
+            command += [name, str(value)]
+    if any(path.startswith("-") for path in paths):
+        command.append("--")
+    command += [redact_url(options.source), *paths]
+    return shlex.join(command)
 
 
 async def _copy(
     source: Stream, target: Stream, options: argparse.Namespace, progress: ProgressBar
-) -> dict[str, object]:
-    """Copy a stream to ``target``, or a Yjs document to the target's Yjs API. Return the record to print."""
+) -> _CopyResult | None:
+    """Copy a stream or a Yjs document. Return None if the stream and its copy have expired meanwhile."""
     url_path = f"{unquote(urlsplit(options.source).path).rstrip('/')}/{target.path}"
     if _FEATURE_STATE.match(url_path):
         raise ValueError(
@@ -178,8 +237,34 @@ async def _copy(
         )
     document = migrate_yjs.find_document(url_path)
     info = await _head_source(source, options.source)
-    if document is None:
-        return await _StreamCopier(source, target, progress).copy(info)
+    if document is not None:
+        return _CopyResult(await _copy_document(source, info, document, target.path, options, progress))
+    try:
+        return await _StreamCopier(source, target, progress, align=options.align).copy(info)
+    except errors.StreamNotFoundError, errors.BadRequestError, ValueError:
+        if not await _has_expired(source, info):
+            raise
+    with contextlib.suppress(errors.StreamNotFoundError):
+        if outlives(await target.head(), info):
+            raise ValueError(
+                "the source has expired, and its longer-lived copy may be incomplete; remove the path from the list"
+            )
+    return None
+
+
+async def _has_expired(source: Stream, info: HeadResult) -> bool:
+    """Return whether the source has reached its expiry time. Someone may have extended the one in ``info``."""
+    if not is_past_expiry_time(info):
+        return False
+    with _label_source_errors(), contextlib.suppress(errors.StreamNotFoundError):
+        return is_past_expiry_time(await source.head())
+    return True
+
+
+async def _copy_document(
+    source: Stream, info: HeadResult, document: str, path: str, options: argparse.Namespace, progress: ProgressBar
+) -> dict[str, object]:
+    """Copy a Yjs document to the target's Yjs API, and return the record to print for ``path``."""
     url = migrate_yjs.build_api_url(options.target[0])
     with _label_source_errors():
         pages = [page async for page in read_pages(source)]
@@ -194,7 +279,7 @@ async def _copy(
             await _create_like(copy, info)
         copied_bytes = await migrate_yjs.append_missing_updates(copy, data)
         offset = (await copy.head()).offset
-    return _build_record(target.path, copied_bytes, pages[-1].next_offset, offset)
+    return _build_record(path, copied_bytes, pages[-1].next_offset, offset)
 
 
 async def _create_like(target: Stream, source: HeadResult) -> CreateResult:
@@ -218,8 +303,10 @@ def _build_record(path: str, copied_bytes: int, source_offset: Offset, offset: O
 class _StreamCopier:
     """The copier of one stream. It buffers the source in the ``raw`` export format, which has no page boundaries."""
 
-    def __init__(self, source: Stream, target: Stream, progress: ProgressBar) -> None:
+    def __init__(self, source: Stream, target: Stream, progress: ProgressBar, *, align: bool) -> None:
         self._target = target
+        self._align = align
+        self._is_aligned = True
         self._progress = progress
         self._source = source
         self._pages = read_pages(source)
@@ -228,8 +315,8 @@ class _StreamCopier:
         self._is_source_closed = False
         self._expiry_line = b""
 
-    async def copy(self, info: HeadResult) -> dict[str, object]:
-        """Bring the target up to date, and return the record to print. ``info`` describes the source."""
+    async def copy(self, info: HeadResult) -> _CopyResult:
+        """Bring the target up to date. ``info`` describes the source."""
         try:
             offset = await self._verify_target(info)
         except errors.StreamNotFoundError:
@@ -237,7 +324,7 @@ class _StreamCopier:
                 raise  # The target was deleted during the comparison.
             offset = await self._create_target(info)
         else:
-            await self._copy_lifetime(info)
+            await self._copy_properties(info)
         json_stream = is_json(info.content_type)
         markers = MarkerWriter(self._target, offset)
         copied_bytes = 0
@@ -251,7 +338,8 @@ class _StreamCopier:
         _check_complete(self._source_offset, info)
         if (info.closed or self._is_source_closed) and (await self._target.close()).next_offset != offset:
             raise _conflict("was changed by another writer")
-        return _build_record(self._target.path, copied_bytes, self._source_offset, offset)
+        record = _build_record(self._target.path, copied_bytes, self._source_offset, offset)
+        return _CopyResult(record, self._is_aligned)
 
     async def _create_target(self, source: HeadResult) -> Offset:
         """Create the target, and return its tail offset. Another run may create it first, and append to it."""
@@ -260,58 +348,27 @@ class _StreamCopier:
         except errors.StreamExistsError:  # The other run may have seen another lifetime or other metadata.
             with contextlib.suppress(errors.StreamNotFoundError):
                 offset = await self._verify_target(source)
-                await self._copy_lifetime(source)
+                await self._copy_properties(source)
                 return offset
             raise
         offset = await self._verify_target(source) if created.existed else created.next_offset
-        if (created.ttl_s, created.expires_at_ms) != (source.ttl_s, source.expires_at_ms):
-            await self._copy_lifetime(source)
+        # The lifetime of a new stream differs if its prefix has a default TTL.
+        if created.existed or (created.ttl_s, created.expires_at_ms) != (source.ttl_s, source.expires_at_ms):
+            await self._copy_properties(source)
         return offset
 
-    async def _copy_lifetime(self, source: HeadResult) -> None:
-        """Give the target the source's lifetime. It has another after a change, or from a prefix's default TTL."""
-        if not source.metadata_version:  # Only this project's servers report one, and can change a lifetime.
-            return
-        target = await self._target.head()
-        if (target.ttl_s, target.expires_at_ms) == (source.ttl_s, source.expires_at_ms):
-            return
-        is_kept = source.ttl_s is None and source.expires_at_ms is None
-        if not is_kept and target.metadata != source.metadata:
-            raise ValueError(
-                "the target stream has another lifetime and other metadata, so someone may have kept it; "
-                "to continue, give it the source's lifetime with durable-streams expire"
-            )
-        try:
-            await self._target.set_lifetime(
-                ttl_s=source.ttl_s,
-                expires_at_ms=source.expires_at_ms,
-                never=is_kept,
-                metadata=source.metadata_json.encode(),  # It may record the reason for the change.
-                if_match=target.metadata_version,
-                expected_stream_id=target.stream_id,
-            )
-        except errors.DurableStreamError as error:
-            error.add_note("cannot give the target the source's lifetime")
-            raise
+    async def _copy_properties(self, source: HeadResult) -> None:
+        self._is_aligned = await copy_properties(self._target, source, force=self._align)
 
     async def _append(self, data: bytes, offset: Offset, *, json_stream: bool) -> Offset:
         body = b"[%b]" % data[:-1].replace(b"\n", b",") if json_stream else data
         try:
             return (await self._target.append(body, if_match=offset)).next_offset
-        except errors.InvalidJsonError:
-            return await self._append_separately(data.splitlines(), offset)
         except errors.TooLargeError as error:
             raise ValueError(
                 f"{error}; raise max-append-bytes to at least {len(body)} on the target's nodes and gateways "
                 "(the maximum is 64MiB), or remove the path from the list"
             ) from None
-
-    async def _append_separately(self, messages: list[bytes], offset: Offset) -> Offset:
-        """Append messages without a batch's array, which is one level too many for the deepest that a node accepts."""
-        for message in messages:
-            body = b"[%b]" % message if message.startswith(b"[") else message
-            offset = (await self._target.append(body, if_match=offset)).next_offset
-        return offset
 
     async def _verify_target(self, source: HeadResult) -> Offset:
         """Consume the part of the source that the target already has, and return the target's tail offset."""
@@ -393,7 +450,9 @@ def _label_source_errors() -> Iterator[None]:
     try:
         yield
     except errors.StreamNotFoundError:
-        raise ValueError("the source stream was deleted during the copy; remove the path from the list") from None
+        raise ValueError(
+            "the source stream expired or was deleted during the copy; remove the path from the list"
+        ) from None
     except errors.DurableStreamError as error:
         error.add_note("cannot read the source (see --source-token-file and --source-ca)")
         raise

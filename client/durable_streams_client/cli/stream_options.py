@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import time
 
 from durable_streams_client._internal.encoding import (
     encode_metadata,
@@ -64,10 +65,20 @@ def add_expiry_options(parser: argparse.ArgumentParser, *, is_change: bool = Fal
     expiry = parser.add_mutually_exclusive_group(required=is_change)
     expiry.add_argument("--ttl", metavar="TIME", type=argtypes.whole_seconds, help="expire after this much idle time")
     expiry.add_argument(
-        "--expires-at", metavar="TIME", type=argtypes.unix_ms, help="expire at this time, such as 2030-01-01T00:00:00Z"
+        "--expires-at", metavar="TIME", type=_parse_expires_at, help="expire at this time, such as 2030-01-01T00:00:00Z"
     )
     if is_change:
         expiry.add_argument("--never", action="store_true", help="remove the TTL or expiry time")
+
+
+def _parse_expires_at(text: str) -> int:
+    """Parse a future time into Unix milliseconds. A past one would make the stream and its data disappear."""
+    expires_at_ms = argtypes.unix_ms(text)
+    if expires_at_ms <= time.time() * 1000:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is in the past: pass a future time, or remove a stream with durable-streams delete"
+        )
+    return expires_at_ms
 
 
 def define_command(

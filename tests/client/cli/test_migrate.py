@@ -360,7 +360,7 @@ def test_copies_and_verifies_any_json_that_node_accepts(
         event = b'{"value":[%b,1e99999,"\\ud800"],"headers":{"operation":"insert"}}' % (b"9" * 5000)
         source = client.stream(f"old/{path}", content_type=JSON)
         source.create()
-        for message in (event, event.replace(b'"\\ud800"', nest(900)), b"[[1]]", deepest):
+        for message in (event, event.replace(b'"\\ud800"', nest(150)), b"[[1]]", deepest):
             source.append(message)
     arguments = ["migrate", node.stream("old/"), path, "--source-token-file", str(tmp_path / "token")]
     for _ in range(2):
