@@ -8,7 +8,7 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from durable_streams_client.cli import argtypes, common
@@ -25,7 +25,7 @@ from durable_streams_client.cli.stream_options import (
     define_command,
 )
 from durable_streams_client.client import Client
-from durable_streams_client.errors import JobEndedError, StreamNotFoundError
+from durable_streams_client.errors import DurableStreamError, JobEndedError, StreamNotFoundError
 from durable_streams_client.processes.group import GRACE_PERIOD_S, ProcessGroup, add_default_variables
 from durable_streams_client.streams.attempt import INCOMPLETE_OUTPUT, Attempt
 from durable_streams_client.streams.job import has_attempt_key
@@ -52,12 +52,12 @@ A job that has ended cannot run again. To cancel a job, use durable-streams clos
 
 This command needs a POSIX system. COMMAND has no terminal, but inherits redirected input and other open
 descriptors; otherwise its input is empty. PYTHONUNBUFFERED defaults to 1. COMMAND continues if the reader of the
-printed output exits.
+printed output exits. It also continues if printing fails, as on a full disk, but status 0 then becomes 1.
 
 SIGINT, SIGTERM and SIGHUP are forwarded to the processes of COMMAND. They get SIGTERM if the job is cancelled, or
 2 seconds after COMMAND exits. SIGKILL follows after --grace, or at a second Ctrl-C. After a lost lease or a newer
 attempt, they get SIGTERM and at most 2 seconds. Ctrl-Z suspends them on Linux, and the lease then runs out.
-After a forwarded signal, the exit status reports that signal. Output after a cancellation is discarded.
+After a forwarded signal, the exit status reports that signal. Output after a cancellation is only printed.
 """
 _RUN_EPILOG = """\
 examples:
@@ -65,7 +65,7 @@ examples:
   durable-streams run builds/2 --ttl 7d --metadata '{"branch": "main"}' -- sh -c 'make && make test'
 
 exit codes: that of COMMAND, 122 job had already ended, 126 not executable, 127 no such command, 128+N signal N,
-  1 cancelled, lease lost, rejected or unreachable, 2 usage error, 4 outcome unknown"""
+  1 cancelled, lease lost, rejected, unreachable or cannot print, 2 usage error, 4 outcome unknown"""
 _SCAN_LIMIT_WARNING = (
     "durable-streams: warning: -n reads only about the last 1 MiB, so earlier lines may be missing; "
     "omit it to print the whole log"
@@ -136,7 +136,7 @@ async def _run(client: Client, options: argparse.Namespace) -> int:
     attempt = stream.attempt(lease_s=options.lease, retry_on=(Exception,) if options.retryable else ())
     try:
         await _prepare_stream(stream, options)
-        await _run_attempt(attempt, options)
+        return await _run_and_print(attempt, options)
     except subprocess.CalledProcessError as error:
         for note in getattr(error, "__notes__", ()):
             print_notice(f"durable-streams: warning: {note}")
@@ -148,7 +148,6 @@ async def _run(client: Client, options: argparse.Namespace) -> int:
             raise
         code = EXIT_COMMAND_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
         return _report(f"cannot run {error.filename!r}: {error.strerror}", code)
-    return common.EXIT_OK
 
 
 async def _prepare_stream(stream: Stream, options: argparse.Namespace) -> None:
@@ -178,12 +177,24 @@ async def _prepare_stream(stream: Stream, options: argparse.Namespace) -> None:
         await create()
 
 
-async def _run_attempt(attempt: Attempt, options: argparse.Namespace) -> None:
+async def _run_and_print(attempt: Attempt, options: argparse.Namespace) -> int:
+    """Run the command and print its output. Return the exit code if the job has completed."""
+    with contextlib.ExitStack() as cleanup:
+        echoes = [cleanup.enter_context(contextlib.closing(Echo(descriptor))) for descriptor in _find_outputs()]
+        try:
+            await _run_attempt(attempt, options, echoes)
+        except DurableStreamError:  # The output of the command's cleanup may still be buffered.
+            await asyncio.gather(*(echo.drain_unless_stalled(STOP_TIMEOUT_S) for echo in echoes))
+            raise
+    return common.EXIT_FAILED if any(echo.has_failed for echo in echoes) else common.EXIT_OK
+
+
+async def _run_attempt(attempt: Attempt, options: argparse.Namespace, echoes: Sequence[Echo]) -> None:
     """Run the command in ``attempt``. After a signal, wait at most one lease duration for the cluster."""
     stopped: subprocess.CalledProcessError | None = None
     try:
         async with asyncio.timeout(None) as timeout, attempt:
-            if number := await _run_command(attempt, options):
+            if number := await _run_command(attempt, options, echoes):
                 timeout.reschedule(asyncio.get_running_loop().time() + options.lease)
                 # The job was cut short, even if the command has handled the signal and exited with 0.
                 stopped = subprocess.CalledProcessError(-number, options.command)
@@ -195,13 +206,12 @@ async def _run_attempt(attempt: Attempt, options: argparse.Namespace) -> None:
         raise stopped from None
 
 
-async def _run_command(attempt: Attempt, options: argparse.Namespace) -> int | None:
+async def _run_command(attempt: Attempt, options: argparse.Namespace, echoes: Sequence[Echo]) -> int | None:
     """Do the work of ``Attempt.run_process``, but also print the output. Return the signal that stopped it, if any."""
-    descriptors = _find_outputs()
 
     async def write(echo: Echo, data: bytes) -> None:
         await attempt.write(data)
-        await echo.write(data)
+        await echo.drain()  # The group has already passed the data to the echo.
 
     def stop(number: int) -> None:
         group.stop(number)
@@ -217,13 +227,13 @@ async def _run_command(attempt: Attempt, options: argparse.Namespace) -> int | N
 
     relay: SignalRelay = options.relay
     with contextlib.ExitStack() as cleanup:
-        writes = [partial(write, cleanup.enter_context(contextlib.closing(Echo(fd)))) for fd in descriptors]
+        writes = [partial(write, echo) for echo in echoes]
         cleanup.enter_context(relay.catch(stop, send_signal))
         group = ProcessGroup(
             options.command,
             None,
             options.environ,
-            separate_stderr=len(descriptors) > 1,
+            copies=echoes,
             stdin=choose_input(),
             descriptors=options.descriptors,
             grace_s=options.grace,

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from io import FileIO
-from typing import Self
+from typing import Protocol, Self
 
 from durable_streams_client.processes.connection import (
     BACKGROUND_TIMEOUT_S,
@@ -37,13 +37,24 @@ def _to_plain_str(value: str | os.PathLike[str]) -> str:
     return os.fsdecode(os.fsencode(value))
 
 
+class OutputCopy(Protocol):
+    """A buffer that receives all output of one pipe, even while the processes are being terminated."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the caller should pause its writes."""
+
+    def write(self, data: bytes) -> None:
+        """Add ``data`` to the buffer, without blocking."""
+
+
 class ProcessGroup:
     """A command in a session of its own, whose processes are killed at the end of a ``with`` block.
 
     One process group would not be enough, because GNU ``timeout`` and shells with job control start further groups.
     The guard (see ``guard``) starts the command, so the command never runs unguarded.
 
-    Standard output and standard error share a pipe, which preserves their order, unless ``separate_stderr`` is set.
+    Standard output and standard error share a pipe, which preserves their order, unless there are two ``copies``.
     The command inherits the descriptor ``stdin`` as its input, and the ``descriptors`` under their own numbers.
     """
 
@@ -53,7 +64,7 @@ class ProcessGroup:
         cwd: str | os.PathLike[str] | None,
         env: Mapping[str, str] | None,
         *,
-        separate_stderr: bool = False,
+        copies: Sequence[OutputCopy] = (),
         stdin: int = subprocess.DEVNULL,
         descriptors: Sequence[int] = (),
         grace_s: float = GRACE_PERIOD_S,
@@ -71,8 +82,9 @@ class ProcessGroup:
         command = Command([_to_plain_str(arg) for arg in args], directory, variables, None, tuple(descriptors))
         with contextlib.ExitStack() as cleanup:
             # These come first, so that the guard's pipes cannot get the numbers of closed standard streams.
-            pipes = [open_pipe(cleanup) for _ in range(2 if separate_stderr else 1)]
+            pipes = [open_pipe(cleanup) for _ in range(len(copies) or 1)]
             self._outputs = [reader for reader, _ in pipes]
+            self._copies = dict(zip(self._outputs, copies, strict=False))
             # While the writing end is open, a command that closes its output causes no EOF.
             self._writers = [writer for _, writer in pipes]
             for output in self._outputs:
@@ -118,17 +130,23 @@ class ProcessGroup:
             asyncio.get_running_loop().call_later(self._grace_s, self.send_signal, signal.SIGKILL)
 
     async def terminate(self, number: int = signal.SIGTERM) -> None:
-        """Call ``stop``, and discard the output until all processes have ended or the grace period is over."""
+        """Call ``stop``, and wait until all processes have ended or the grace period is over.
+
+        Their output goes only to the copies. A full copy blocks the processes that write to it, but never SIGKILL.
+        """
         self.stop(number)
         with contextlib.suppress(ValueError):  # The caller's thread has left the block and closed the pipe.
             self._close_writers()
             while not self._is_killed:
                 self._guard.receive()
                 # A shell exits at once, but the pipe stays open until its children have cleaned up.
-                open_pipes = [pipe for pipe in self._outputs if pipe.read(READ_BYTES) != b""]
+                pipes = [pipe for pipe in self._outputs if not self._is_copy_full(pipe)]
+                open_pipes = [pipe for pipe in pipes if self._read(pipe, READ_BYTES) != b""]
                 if not open_pipes and self._guard.is_idle:
                     break
                 await self._wait(open_pipes)
+            for pipe in self._copies:  # The last output may still be in the pipe.
+                self._read(pipe, READ_BYTES)
         self.send_signal(signal.SIGKILL)
 
     async def forward_output(self, *writes: Callable[[bytes], Awaitable[None]]) -> None:
@@ -137,7 +155,7 @@ class ProcessGroup:
         If the call is cancelled or a write fails, the processes keep running, and the caller decides how they end.
 
         Args:
-            writes: The function that receives the output. With ``separate_stderr``, a second one for standard error.
+            writes: The function that receives the output. With two ``copies``, a second one for standard error.
 
         Raises:
             subprocess.CalledProcessError: The exit status is not 0.
@@ -145,7 +163,7 @@ class ProcessGroup:
         """
         while (result := self._poll_result()) is None:
             for pipe, write in zip(self._outputs, writes, strict=True):
-                if data := pipe.read(READ_BYTES):
+                if data := self._read(pipe, READ_BYTES):
                     await write(data)
             await self._wait(self._outputs)
         late_outputs = await self._read_late_output()
@@ -181,7 +199,7 @@ class ProcessGroup:
         while True:
             self._guard.receive()
             for pipe in list(open_pipes):
-                data = pipe.read(MAX_LATE_BYTES - len(outputs[pipe]))
+                data = self._read(pipe, MAX_LATE_BYTES - len(outputs[pipe]))
                 if data == b"":
                     open_pipes.remove(pipe)
                 outputs[pipe] += data or b""  # None means that the pipe is empty, but still open.
@@ -191,6 +209,16 @@ class ProcessGroup:
             if has_ended or is_late:
                 return [bytes(output) for output in outputs.values()]
             await self._wait(open_pipes)
+
+    def _read(self, pipe: FileIO, max_bytes: int) -> bytes | None:
+        """Read from a pipe, and copy the data at once, so that a cancellation or a failed write cannot lose it."""
+        data = pipe.read(max_bytes)
+        if data and pipe in self._copies:
+            self._copies[pipe].write(data)
+        return data
+
+    def _is_copy_full(self, pipe: FileIO) -> bool:
+        return pipe in self._copies and self._copies[pipe].is_full
 
     async def _wait(self, pipes: Sequence[FileIO]) -> None:
         """Wait for output or for a reply of the guard, but at most for one poll interval."""
