@@ -33,7 +33,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from durable_streams_cluster.common.version import __version__
-from durable_streams_common.platforms import describe_linux_requirement
+from durable_streams_common.platforms import describe_linux_requirement, describe_python_requirement, is_python_too_new
 
 if TYPE_CHECKING:
     from durable_streams_cluster.server.embedded import EmbeddedNode
@@ -54,5 +54,7 @@ def __getattr__(name: str) -> object:
         text = f"{name} needs the package {package!r}; try: pip install 'durable-streams-cluster[cluster]'"
         if sys.platform == "win32":  # The extra cannot be installed there.
             text = describe_linux_requirement(name)
+        elif is_python_too_new():
+            text = describe_python_requirement(name)
         raise ModuleNotFoundError(text, name=error.name) from error
     return EmbeddedNode

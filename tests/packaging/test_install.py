@@ -186,7 +186,7 @@ def test_sdk_only_install_reaches_a_node(
     url = archives[archive].as_uri()
     installer.create_venv(python, venv)
     installer.install(venv, f"{DISTRIBUTION} @ {url}")
-    check_base_install(venv)
+    check_base_install(venv, hint="needs Python 3.14")
     installer.install(venv, f"{DISTRIBUTION}[http] @ {url}")
     command = venv / "bin" / "durable-streams"
     server = Server(tmp_path / "server")
@@ -208,7 +208,7 @@ def test_install_and_serve(python: Path, archive: str, tool: str, archives: dict
     url = archives[archive].as_uri()
     installer.create_venv(python, venv)
     installer.install(venv, f"{DISTRIBUTION} @ {url}")
-    check_base_install(venv)
+    check_base_install(venv, hint=f"pip install '{DISTRIBUTION}[cluster]'")
     installer.install(venv, f"{DISTRIBUTION}[cluster] @ {url}")
     check_serves(InstalledServer(tmp_path / "server", venv))
     output = run(venv / "bin" / "durable-streams", "list", "--target", "http://127.0.0.1:1", code=1)
@@ -217,19 +217,19 @@ def test_install_and_serve(python: Path, archive: str, tool: str, archives: dict
     check_fixtures(venv, tmp_path / "test_mine.py")
 
 
-def check_base_install(venv: Path) -> None:
-    """Check the install without the extra: the SDK and CLI work, and ``serve`` names the missing extra."""
+def check_base_install(venv: Path, hint: str) -> None:
+    """Check the install without the extra: the SDK and CLI work, and ``serve`` prints the hint."""
     version = re.escape(installed_version(venv))
     for command in ("durable-streams", "durable-streams-cluster"):
         assert re.search(rf"\b{version}\b", run(venv / "bin" / command, "--version"))
         output = run(venv / "bin" / command, "serve", code=2)
-        assert f"pip install '{DISTRIBUTION}[cluster]'" in output
+        assert hint in output
         assert "Traceback" not in output
     probe = "import sys, durable_streams_client; print([name for name in sys.modules if 'cluster' in name])"
     assert run(venv / "bin" / "python", "-W", "error", "-c", probe).strip() == "[]"
     # The testing module gives the same hint and does not import pytest.
     probe = "from durable_streams_client import testing; testing.running_node().__enter__()"
-    assert f"pip install '{DISTRIBUTION}[cluster]'" in run(venv / "bin" / "python", "-c", probe, code=1)
+    assert hint in run(venv / "bin" / "python", "-c", probe, code=1)
     # Generated code rejects runtimes older than its generator, so the SDK's minimum versions must suffice.
     run(venv / "bin" / "python", "-W", "error", "-c", "import durable_streams_proto.v1.streams_pb2_grpc")
     probe = "import importlib.metadata as m; print(sorted(d.name.lower() for d in m.distributions()))"

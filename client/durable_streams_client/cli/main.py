@@ -21,10 +21,17 @@ from durable_streams_client.cli import (
     subscriptions,
     token,
 )
-from durable_streams_client.cli.common import EXIT_INTERRUPTED, EXIT_OK, EXIT_USAGE, report_error
+from durable_streams_client.cli.common import (
+    EXIT_INTERRUPTED,
+    EXIT_OK,
+    EXIT_USAGE,
+    discard_output,
+    report_error,
+    report_os_error,
+)
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.signals import die_of_sigint
-from durable_streams_common.platforms import describe_linux_requirement
+from durable_streams_common.platforms import describe_linux_requirement, describe_python_requirement, is_python_too_new
 
 ENTRY_POINT_GROUP = "durable_streams.commands"
 """Each entry point is a function that takes the root parser and adds commands to it."""
@@ -52,7 +59,8 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     If Ctrl-C interrupts the command, the process dies of SIGINT after the command's cleanup.
     """
     try:
-        return _run(list(sys.argv[1:] if argv is None else argv), os.environ if environ is None else environ)
+        code = _run(list(sys.argv[1:] if argv is None else argv), os.environ if environ is None else environ)
+        return _flush_output(code)
     except KeyboardInterrupt:
         die_of_sigint()
         return EXIT_INTERRUPTED
@@ -60,6 +68,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
 
 def _run(arguments: list[str], environ: Mapping[str, str]) -> int:
     _reopen_standard_streams()
+    _buffer_standard_output()
     if sys.platform == "win32":
         _write_utf8()
     parser = build_parser()
@@ -83,6 +92,8 @@ def _run(arguments: list[str], environ: Mapping[str, str]) -> int:
         if sys.platform == "win32":  # The server's packages cannot be installed there.
             return report_error(describe_linux_requirement(command), EXIT_USAGE)
         extra = "postgres" if command == "postgres" else "cluster"
+        if extra == "cluster" and is_python_too_new():
+            return report_error(describe_python_requirement(command), EXIT_USAGE)
         sys.stderr.write(
             f"durable-streams: {command} needs the package {package!r}, which is not installed; try:\n"
             f"  pip install 'durable-streams-cluster[{extra}]'\n"
@@ -141,6 +152,29 @@ def _reopen_standard_streams() -> None:
         except OSError:
             os.open(os.devnull, os.O_RDWR)  # Takes the lowest free descriptor, which is this one.
             setattr(sys, name, os.fdopen(descriptor, "w" if descriptor else "r", closefd=False))
+
+
+def _buffer_standard_output() -> None:
+    """Replace unbuffered standard output, as with ``PYTHONUNBUFFERED``, by line-buffered output.
+
+    If a disk fills up during an unbuffered write, Python drops the rest of the data and raises no error.
+    """
+    stream = sys.__stdout__
+    if stream is not None and stream is sys.stdout and isinstance(stream.buffer, io.FileIO):
+        sys.stdout = os.fdopen(
+            stream.fileno(), "w", buffering=1, encoding=stream.encoding, errors=stream.errors, closefd=False
+        )
+
+
+def _flush_output(code: int) -> int:
+    """Flush standard output, and return the final exit code. A failed flush at Python's exit would make it 120."""
+    try:
+        sys.stdout.flush()
+    except OSError as error:
+        discard_output()
+        if code == EXIT_OK and not isinstance(error, BrokenPipeError):
+            return report_os_error(error)
+    return code
 
 
 def _write_utf8() -> None:

@@ -11,6 +11,7 @@ from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.memory_plan import plan_memory
 from durable_streams_cluster.config.node import Config
+from durable_streams_common.platforms import describe_python_requirement, is_python_too_new
 
 _NODE_DESCRIPTION = """\
 Check a node's settings, auth file, TLS files, data directory and bucket as serve does, and print the effective
@@ -74,8 +75,10 @@ def _check_files(config: Config | GatewayConfig) -> None:
     try:
         from durable_streams_cluster.server import preflight  # The base install lacks its dependencies.
     except ModuleNotFoundError as error:
-        install = "pip install 'durable-streams-cluster[cluster]'"
-        report(f"only the settings were checked, not the files that they name ({error}); run {install}", EXIT_OK)
+        advice = "run pip install 'durable-streams-cluster[cluster]'"
+        if is_python_too_new():
+            advice = describe_python_requirement("that check")
+        report(f"only the settings were checked, not the files that they name ({error}); {advice}", EXIT_OK)
         return
     if isinstance(config, Config):
         preflight.check_node(config)

@@ -235,12 +235,11 @@ def test_help_shows_settings_defaults_and_examples(argv: list[str], capsys: pyte
 def test_keeps_serving_when_stdout_is_closed(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    class Closed(io.StringIO):
-        def flush(self) -> None:
-            raise BrokenPipeError(32, "Broken pipe")
-
-    monkeypatch.setattr(sys, "stdout", Closed())
-    assert run("serve", node=FakeNode(signals=(signal.SIGTERM,))) == 0
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "w") as closed, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", closed)
+        assert run("serve", node=FakeNode(signals=(signal.SIGTERM,))) == 0
     assert "cannot write to standard output" in capfd.readouterr().err
 
 
@@ -445,6 +444,21 @@ def test_base_install(argv: list[str], code: int, expected: str) -> None:
     )
     assert (result.returncode, "Traceback" in result.stderr) == (code, False)
     assert expected in result.stdout + result.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    "statement", ["main(['serve'])", "main(['config', 'check'])", "from durable_streams_cluster import EmbeddedNode"]
+)
+def test_base_install_on_later_python_advises_python_314(statement: str) -> None:
+    script = BASE_INSTALL.replace("sys.exit(main(sys.argv[1:]))", f"sys.version_info = (3, 15, 0); {statement}")
+    result = subprocess.run(
+        [sys.executable, "-c", script], env=clean_environment(), capture_output=True, text=True, check=False
+    )
+    assert "needs Python 3.14" in result.stderr
+    assert "uv venv --python 3.14" in result.stderr
+    assert "\\n" not in result.stderr
+    assert "durable-streams-cluster[cluster]" not in result.stderr
 
 
 @pytest.mark.integration
