@@ -1,7 +1,7 @@
 # Run `make` to list the everyday targets, and `make help-all` for the others. tests/README.md describes the test tiers.
 # Targets that need Debian packages install the missing ones when run as root, and print the command otherwise.
 
-# Interpreter for the virtual environment. Default: CPython 3.14 on PATH.
+# Interpreter for the virtual environment. Default: CPython 3.14 on PATH, or else from uv.
 PYTHON ?=
 # Extra arguments for the program that a target runs: make serve ARGS="--http 127.0.0.1:8080", make unit ARGS="-k raft".
 ARGS ?=

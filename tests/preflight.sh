@@ -7,7 +7,7 @@
 #   sh tests/preflight.sh --tmpfs                      create and print a directory on tmpfs, if there is enough space
 #   sh tests/preflight.sh --debian PROGRAM=PACKAGE...  install missing programs as root, else print the command
 #
-# The PYTHON environment variable selects the interpreter. Only --debian installs anything.
+# The PYTHON environment variable selects the interpreter. Without it, uv installs one if none fits.
 set -u
 
 runs() { # runs PYTHON CODE. Being on PATH is not enough: a pyenv shim fails if its version is not selected.
@@ -73,6 +73,14 @@ tmpfs_directory() { # One per user and checkout.
     mkdir -p "$directory" && echo "$directory"
 }
 
+find_uv_python() {
+    uv python find --managed-python --system --no-project cpython@3.14 </dev/null 2>/dev/null
+}
+
+obtain_uv_python() { # --no-bin leaves the user's PATH directories alone.
+    find_uv_python || { uv python install --no-bin cpython@3.14 </dev/null >&2 && find_uv_python; }
+}
+
 find_python() {
     missing="" packages="" python="" supported=""
     # The distribution's Python comes first, because it is built with profile-guided optimization. Without that, as
@@ -85,6 +93,9 @@ find_python() {
             break
         fi
     done
+    if [ -z "$python" ] && [ -z "${PYTHON:-}" ] && command -v uv >/dev/null 2>&1; then
+        python=$(obtain_uv_python)
+    fi
     if [ -z "$python" ] && [ -n "${PYTHON:-}" ] && [ -z "$supported" ]; then
         echo "PYTHON=$PYTHON is not CPython 3.14: unset PYTHON or choose another interpreter" >&2
         exit 1
@@ -93,8 +104,8 @@ find_python() {
         packages=$("$supported" -c 'import sys; print("python%d.%d-venv" % sys.version_info[:2])')
     elif [ -z "$python" ]; then
         # The distribution's python3 package may have another version.
-        echo "missing: CPython 3.14 with venv. Install it, for example with 'uv python install 3.14'," \
-            "then run make again. If it is not on PATH, pass PYTHON=/path/to/python" >&2
+        echo "missing: CPython 3.14 with venv. Install it, or install uv, which downloads it. Then run make again." \
+            "If the interpreter is not on PATH, pass PYTHON=/path/to/python" >&2
         exit 1
     fi
     for program in "$@"; do
