@@ -1,4 +1,4 @@
-"""What the commands do if their output is full, closed or stalled."""
+"""Tests for commands whose output is full, closed or stalled."""
 
 import contextlib
 import os
