@@ -5,7 +5,7 @@ whether the source has changed, or whether someone has kept the copy. It then ch
 """
 
 import math
-import time
+from datetime import UTC, datetime
 
 from durable_streams_client import errors
 from durable_streams_client.streams.stream import Stream
@@ -44,13 +44,13 @@ async def copy_properties(target: Stream, source: HeadResult, *, force: bool) ->
 
 def outlives(stream: HeadResult, other: HeadResult) -> bool:
     """Return whether ``stream`` expires after ``other``, if both are renewed now and then stay idle."""
-    now_ms = time.time() * 1000
+    now_ms = datetime.now(UTC).timestamp() * 1000
     return _compute_deadline_ms(stream, now_ms) > _compute_deadline_ms(other, now_ms)
 
 
 def is_past_expiry_time(stream: HeadResult) -> bool:
     """Return whether the stream has a fixed expiry time that has passed."""
-    return stream.expires_at_ms is not None and stream.expires_at_ms <= time.time() * 1000
+    return stream.expires_at_ms is not None and stream.expires_at_ms <= datetime.now(UTC).timestamp() * 1000
 
 
 def _compute_deadline_ms(stream: HeadResult, now_ms: float) -> float:

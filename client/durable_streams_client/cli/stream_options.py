@@ -2,7 +2,7 @@
 
 import argparse
 import os
-import time
+from datetime import UTC, datetime
 
 from durable_streams_client._internal.encoding import (
     encode_metadata,
@@ -74,7 +74,7 @@ def add_expiry_options(parser: argparse.ArgumentParser, *, is_change: bool = Fal
 def _parse_expires_at(text: str) -> int:
     """Parse a future time into Unix milliseconds. A past one would make the stream and its data disappear."""
     expires_at_ms = argtypes.unix_ms(text)
-    if expires_at_ms <= time.time() * 1000:
+    if expires_at_ms <= datetime.now(UTC).timestamp() * 1000:
         raise argparse.ArgumentTypeError(
             f"{text!r} is in the past: pass a future time, or remove a stream with durable-streams delete"
         )
