@@ -26,3 +26,21 @@ class LineSplitter:
         line = bytes(self._unfinished)
         self._unfinished.clear()
         return line
+
+
+class LineEndNormalizer:
+    """A converter of CR and CRLF to LF. All three end a line of server-sent events."""
+
+    def __init__(self) -> None:
+        self._ends_with_cr = False
+
+    def feed(self, block: bytes) -> bytes:
+        """Return the converted ``block``. A final CR ends its line at once, and an LF that follows it is dropped."""
+        if not block:
+            return block
+        if self._ends_with_cr:
+            block = block.removeprefix(b"\n")
+        self._ends_with_cr = block.endswith(b"\r")
+        if b"\r" not in block:  # This search is much faster than the one for CRLF.
+            return block
+        return block.replace(b"\r\n", b"\n").replace(b"\r", b"\n")

@@ -2,17 +2,26 @@
 
 /** @import { Page, StreamRead } from "./fetch.js" */
 
+/** The server sends LF, but a relay may encode the events again with any line end of the standard. */
+const LINE_END = /\r\n|\r|\n/;
+
 /** Return a function that takes the next chunk of an SSE response, and yields the events that it completes. */
 export function createEventParser() {
   const decoder = new TextDecoder();
   let partialLine = "";
+  let endsWithCr = false;
   let event = "";
   let label = "";
   /** @type {string[]} */
   let dataLines = [];
   /** @param {Uint8Array} chunk */
   return function* parse(chunk) {
-    const lines = decoder.decode(chunk, { stream: true }).split("\n");
+    const text = decoder.decode(chunk, { stream: true });
+    if (text === "") return;
+    const lines = text.split(LINE_END);
+    // The CR of a CRLF that spans two chunks has already ended its line.
+    if (endsWithCr && text.startsWith("\n")) lines.shift();
+    endsWithCr = text.endsWith("\r");
     lines[0] = partialLine + lines[0];
     partialLine = lines.pop() ?? "";
     for (const line of lines) {

@@ -204,6 +204,24 @@ test("parses events that arrive byte by byte, and ignores unknown ones", async (
   assert.ok((await text).includes("event: data\ndata:  é\ndata: \ndata: b\n\n"));
 });
 
+for (const lineEnd of ["\r\n", "\r"]) {
+  for (const chunkSize of [1, 1000]) {
+    test(`parses lines that end with ${JSON.stringify(lineEnd)} in chunks of ${chunkSize} bytes`, async () => {
+      const response = open().read("a?live=sse");
+      const request = await nextRequest();
+      await request.start("a", { contentType: "text/plain" });
+      const text = (await response).text();
+      const control = 'event: control\ndata:{"streamNextOffset":"1","streamClosed":true}\nid:0\n\n';
+      const events = `event: data\ndata:a\ndata:\ndata:b\nid:0\n\n${control}`.replaceAll("\n", lineEnd);
+      for (let start = 0; start < events.length; start += chunkSize) {
+        request.write(events.slice(start, start + chunkSize));
+        request.write("");
+      }
+      assert.ok((await text).includes("event: data\ndata: a\ndata: \ndata: b\n\n"));
+    });
+  }
+}
+
 test("consecutive long-polls share one subscription and get the exact bytes", async () => {
   const { read } = open();
   const url = "a?data_encoding=base64";

@@ -96,7 +96,8 @@ def test_joins_server_sent_events_of_each_format(console: Console, open_deployme
         {"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": "c"}},
         {"id": "c", "choices": [{"index": 0, "delta": {"content": "d"}}]},
     ]
-    events = "".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks)
+    line_ends = ["\r", "\r\n", "\n", "\n"]
+    events = "".join(f"data: {json.dumps(chunk)}{end}{end}" for chunk, end in zip(chunks, line_ends, strict=True))
     stream.append(events + events[:20])
     viewer = Viewer(console.open(open_deployment, stream.route))
     expect(viewer.rows.first).to_have_attribute("data-offset", "0_0")

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any, cast
 
 from durable_streams_client._internal.encoding import SerializedJson
-from durable_streams_client._internal.lines import LineSplitter
+from durable_streams_client._internal.lines import LineEndNormalizer, LineSplitter
 from durable_streams_client.ai.chats.json_incremental import encode_json, repair_text
 
 log = logging.getLogger(__name__)
@@ -164,13 +164,15 @@ class SseParser:
     """The input that completes a last event that lacks its terminator."""
 
     def __init__(self) -> None:
+        self._line_ends = LineEndNormalizer()
         self._lines = LineSplitter()
         self._data: list[bytes] = []
 
     def feed(self, text: str | bytes) -> Iterator[Chunk]:
         """Consume more input and yield the events that it completes."""
-        for raw_line in self._lines.feed(text.encode() if isinstance(text, str) else text):
-            line = raw_line.removeprefix(BOM_UTF8).removesuffix(b"\r")
+        block = self._line_ends.feed(text.encode() if isinstance(text, str) else text)
+        for raw_line in self._lines.feed(block):
+            line = raw_line.removeprefix(BOM_UTF8)
             if line.startswith(b"data:"):
                 self._data.append(line[5:])
             elif not line:

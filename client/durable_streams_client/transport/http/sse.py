@@ -1,7 +1,9 @@
-"""Framing and parsing of this server's SSE responses, whose lines end with LF."""
+"""Framing and parsing of this server's SSE responses."""
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import NamedTuple
+
+from durable_streams_client._internal.lines import LineEndNormalizer
 
 EVENT_TERMINATOR = b"\n\n"
 DATA_EVENT_PREFIX = b"event: data\n"
@@ -16,7 +18,7 @@ class Event(NamedTuple):
 
 
 def parse_event(event: bytes) -> Event:
-    """Parse one event."""
+    """Parse one event of ``split_events``."""
     fields: dict[bytes, list[bytes]] = {b"event": [], b"id": [], b"data": []}
     for line in event.split(b"\n"):
         name, _, value = line.partition(b":")
@@ -29,15 +31,17 @@ def parse_event(event: bytes) -> Event:
 async def split_events(chunks: AsyncIterator[bytes]) -> AsyncGenerator[list[bytes]]:
     """Yield the events that each chunk completes, with their terminators.
 
-    A data event is held back until the control event with its offset has arrived.
+    A data event is held back until the control event with its offset has arrived. Every line end becomes LF,
+    because a relay may have encoded the events again.
     """
+    line_ends = LineEndNormalizer()
     buffer = bytearray()
     events: list[bytes] = []
     async for chunk in chunks:
         # Do not scan an event again that arrives in many chunks.
         start = 0
         scanned = max(0, len(buffer) - len(EVENT_TERMINATOR) + 1)
-        buffer += chunk
+        buffer += line_ends.feed(chunk)
         while (end := buffer.find(EVENT_TERMINATOR, scanned)) >= 0:
             scanned = end + len(EVENT_TERMINATOR)
             events.append(bytes(buffer[start:scanned]))

@@ -58,7 +58,7 @@ export class ResponseText {
 
   #splitLines(page) {
     if (page.bytes.length === 0) return [];
-    const lines = this.#decoder.decode(page.bytes, { stream: true }).split("\n");
+    const lines = this.#decoder.decode(page.bytes, { stream: true }).split(/[\r\n]/);
     // A whole chunk does not wait for its line feed, which the last line of a stream may lack.
     const mayEndWithChunk = lines.at(-1)?.trimEnd().endsWith("}");
     lines[0] = this.#incompleteLine + lines[0]; // Joining after the split scans a long line only once.
