@@ -118,7 +118,10 @@ function createSubclassInstance(Chat, options) {
       };
       /** @type {AbstractChat<UIMessage>["sendMessage"]} */
       this.sendMessage = (message, request) => {
-        if (message?.messageId) return rewrite(() => sendMessage(message, request));
+        if (message?.messageId) {
+          this.#synchronizer.prepareEdit();
+          return rewrite(() => sendMessage(message, request));
+        }
         if (message) return sendMessage(message, request);
         this.#synchronizer.prepareManualContinuation();
         // The base class would continue an earlier answer whose approval has failed, instead of the last message.
@@ -128,8 +131,8 @@ function createSubclassInstance(Chat, options) {
       };
       /** @type {AbstractChat<UIMessage>["regenerate"]} */
       this.regenerate = (request) => {
-        this.#synchronizer.prepareRegeneration(request?.messageId);
-        return rewrite(() => regenerate(request));
+        const messageId = this.#synchronizer.prepareRegeneration(request?.messageId);
+        return rewrite(() => regenerate({ ...request, messageId }));
       };
       /** @type {AbstractChat<UIMessage>["addToolApprovalResponse"]} */
       this.addToolApprovalResponse = (decision) => {

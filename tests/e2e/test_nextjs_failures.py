@@ -177,7 +177,7 @@ async def test_unsent_message_outlasts_a_switch_of_chats(site: Site, tmp_path: P
             await wait_for_texts(tab, QUESTIONS, [])
         await click(tab, "Hello")
         await tab.wait_until(f"{QUESTIONS}.length > 0")
-        assert await tab.evaluate(QUESTIONS) == questions
+        assert await tab.evaluate(QUESTIONS) == ["Hello", "Second"]
         await click(tab, "Send again")
         await wait_for_texts(await duplicate(browser, tab), QUESTIONS, questions)
 

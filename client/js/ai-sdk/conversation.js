@@ -1,7 +1,8 @@
 // The merging of a page's messages with the stored ones, without I/O.
 //
 // A local change stays on the page until the chat changes elsewhere. The page then shows the stored messages, with its
-// unsent tool answers, followed by its unsent questions. A failed regeneration restores its messages at once.
+// unsent tool answers, followed by its unsent questions. A failed edit or regeneration restores its
+// messages at once.
 import { isToolUIPart } from "ai";
 import { encodeReferences } from "../references.js";
 import { StoredVersions, versionOf } from "./stored-versions.js";
@@ -33,8 +34,10 @@ export class Conversation {
   #alterations = new Map();
   /** @type {Map<string, UIMessage["parts"][number]>} The answered tool calls, which a replay resets on the page. */
   #answeredCalls = new Map();
-  /** @type {UIMessage | undefined} The last answer as the page showed it before a regeneration. */
+  /** @type {UIMessage | undefined} The last answer as the page showed it before an edit or a regeneration. */
   #shownAnswer;
+  /** @type {Map<string, UIMessage>} The failed edits, by the ID of the unsent question that has the text of each. */
+  #failedEdits = new Map();
   /** The cursor of the last history, or an empty string before the first one. */
   cursor = "";
   /** The ID of the newest response or update that the page has shown. Requests send it as their proof. */
@@ -117,8 +120,8 @@ export class Conversation {
       const messages = page.map((message) => answers.get(message.id) ?? message);
       return { messages, hasChanged: false, validity: "applicable" };
     }
-    const messages = [...stored, ...this.findUnsentQuestions(page)];
-    return { messages, hasChanged: true, validity: this.#validate(page, oldBase) };
+    const questions = this.findUnsentQuestions(page).filter(({ id }) => !this.#isStoredAsEdit(id));
+    return { messages: [...stored, ...questions], hasChanged: true, validity: this.#validate(page, oldBase) };
   }
 
   /**
@@ -154,7 +157,7 @@ export class Conversation {
   }
 
   /**
-   * Keep the page's copy of the last answer for `undoRegeneration`. The base lacks the chunks since the last history.
+   * Keep the page's copy of the last answer, in case it is restored. The base lacks the chunks since the last history.
    * @param {UIMessage[]} page
    */
   recordShownAnswer(page) {
@@ -177,9 +180,31 @@ export class Conversation {
     const shownIds = new Set(page.map(({ id }) => id));
     const removed = this.#base.slice(storedIndex + 1).filter(({ id }) => !shownIds.has(id));
     if (removed.length === 0) return undefined;
-    const shown = this.#shownAnswer;
-    const restored = removed.map((message) => (shown && isSameVersion(shown, message) ? shown : message));
-    return [...page.slice(0, index + 1), ...restored, ...later];
+    return [...page.slice(0, index + 1), ...this.#withShownAnswer(removed), ...later];
+  }
+
+  /**
+   * Return the stored messages, followed by the questions that were to replace the last of them.
+   * An edited question gets a new ID, which makes it an unsent question.
+   * @param {string | undefined} questionId The ID of the last message of a request that has not been stored.
+   * @param {UIMessage[]} page
+   * @param {() => string} generateId
+   * @returns {UIMessage[] | undefined} Undefined if the page has the last stored message, or has changed otherwise.
+   */
+  undoEdit(questionId, page, generateId) {
+    const last = this.#base.at(-1);
+    if (!last || page.some(({ id }) => id === last.id)) return undefined;
+    let start = page.length;
+    while (page[start - 1]?.role === "user") start--;
+    const questions = page.slice(start);
+    if (!questions.some(({ id }) => id === questionId)) return undefined;
+
+    const changed = questions.filter((question) => !this.#base.some((stored) => hasSameParts(stored, question)));
+    const unsent = changed.map((question) => {
+      const isEdit = this.hasStored(question.id) || this.#base.some(({ id }) => id === question.id);
+      return isEdit ? this.#copyEdit(question, generateId()) : question;
+    });
+    return [...this.#withShownAnswer(this.#base), ...unsent];
   }
 
   /**
@@ -251,6 +276,34 @@ export class Conversation {
    */
   recordChunk(answerId, chunk) {
     this.#versions.recordChunk(answerId, chunk);
+  }
+
+  /** @param {UIMessage[]} messages */
+  #withShownAnswer(messages) {
+    const shown = this.#shownAnswer;
+    return messages.map((message) => (shown && isSameVersion(shown, message) ? shown : message));
+  }
+
+  /**
+   * Return a new question with the content of a failed edit.
+   * @param {UIMessage} edit
+   * @param {string} id
+   */
+  #copyEdit(edit, id) {
+    const copy = { ...edit, id };
+    const uploaded = this.#withAlteration(edit);
+    this.#failedEdits.set(id, uploaded);
+    if (uploaded !== edit) this.#alterations.set(keyOfVersion(copy), { ...uploaded, id });
+    return copy;
+  }
+
+  /**
+   * Return whether an unsent question is the copy of an edit that was stored, because only its HTTP response was lost.
+   * @param {string} questionId
+   */
+  #isStoredAsEdit(questionId) {
+    const edit = this.#failedEdits.get(questionId);
+    return edit !== undefined && this.#stored.some((message) => hasSameParts(message, edit));
   }
 
   /** @param {UIMessage} message */
@@ -378,7 +431,7 @@ export function findCall(message, { approval }) {
  * @param {UIMessage[]} first
  * @param {UIMessage[]} second
  */
-function isSameConversation(first, second) {
+export function isSameConversation(first, second) {
   return first.length === second.length && first.every((message, index) => isSameVersion(message, second[index]));
 }
 
@@ -388,6 +441,15 @@ function isSameConversation(first, second) {
  */
 function isSameVersion(first, second) {
   return first === second || (first.id === second.id && versionOf(first) === versionOf(second));
+}
+
+/**
+ * Return whether two questions are the same version, apart from their metadata.
+ * @param {UIMessage} first
+ * @param {UIMessage} second
+ */
+function hasSameParts(first, second) {
+  return isSameVersion({ ...first, metadata: undefined }, { ...second, metadata: undefined });
 }
 
 /** @param {UIMessage} message */

@@ -1,5 +1,7 @@
 // The failures that a page shows until its user acts or the chat changes.
 
+/** @import { UIMessage } from "ai" */
+
 /**
  * The reason for which the page itself has ended a request.
  * - `unsent`: Another member's answer had not finished.
@@ -15,10 +17,12 @@
  * @property {Error} error
  * @property {FailureKind} [kind] Absent if the error comes from the backend, the network or the application.
  * @property {string} [newAnswerId] The ID of the message that the failed request would have added.
- * @property {string} [refusedId] The ID of the request's last message, if the backend has refused it. After a
- *   regeneration, it is that of the last restored message.
+ * @property {string} [refusedId] The ID of the request's last message, if the backend has refused it. After an edit
+ *   or a regeneration, it is that of the last restored message.
  * @property {{questionId?: string, restoredId?: string}} [regeneration] If the request was a regeneration, the IDs of
  *   its question and of the last message that the page has restored.
+ * @property {{sent: UIMessage[], restored: UIMessage[]}} [edit] If the request was an edit, the page's messages before
+ *   and after the failure.
  */
 
 /** @type {Record<FailureKind, string>} */

@@ -5,7 +5,7 @@
 import { sleep, throwIfAborted } from "../connection/abort.js";
 import { isPageCached, watchPageCache } from "../connection/page-cache.js";
 import { ConnectionStatus } from "./connection-status.js";
-import { Conversation, isFinal, isPendingCall, isStreaming, metadataOf } from "./conversation.js";
+import { Conversation, isFinal, isPendingCall, isSameConversation, isStreaming, metadataOf } from "./conversation.js";
 import { Delivery } from "./delivery.js";
 import { createFailure } from "./failure.js";
 import { HiddenQuestions } from "./hidden-questions.js";
@@ -146,6 +146,13 @@ export class Synchronizer {
     return isShown ? regeneration : undefined;
   }
 
+  /** The failed edit, while the page shows its error and exactly the restored messages. */
+  get #failedEdit() {
+    const { error, edit } = this.#failure ?? {};
+    const isShown = edit && error === this.#chat.error && isSameConversation(edit.restored, this.#page);
+    return isShown ? edit : undefined;
+  }
+
   /**
    * Keep the chat up to date until the returned function is called.
    * @param {(state: ConnectionState) => void} [onChange]
@@ -164,17 +171,30 @@ export class Synchronizer {
     this.#takeover.recordDecision(this.#continuedMessage, approvalId);
   }
 
+  /** Prepare for the removal of messages by an edit. */
+  prepareEdit() {
+    this.#conversation.recordShownAnswer(this.#page);
+  }
+
   /**
    * Prepare for the removal of messages by `regenerate()`.
-   * @param {string | undefined} messageId Its argument. Without one, it repeats a failed regeneration.
+   * @param {string | undefined} messageId Its argument. Without one, it repeats a failed edit or regeneration. With the
+   *   ID of a failed edit's unsent question, it repeats that edit.
+   * @returns {string | undefined} The argument for the base class.
    */
   prepareRegeneration(messageId) {
     this.#conversation.recordShownAnswer(this.#page);
-    const questionId = this.#failedRegeneration?.questionId;
-    if (messageId || !questionId) return;
     const { messages } = this.#chat;
+    const edit = this.#failedEdit;
+    const unsentId = this.#conversation.findUnsentQuestions(messages).at(-1)?.id;
+    if (edit && (!messageId || messageId === unsentId)) {
+      this.#chat.messages = edit.sent;
+      return undefined;
+    }
+    const questionId = this.#failedRegeneration?.questionId;
     const index = messages.findIndex(({ id }) => id === questionId);
-    if (index !== -1) this.#chat.messages = messages.slice(0, index + 1);
+    if (!messageId && index !== -1) this.#chat.messages = messages.slice(0, index + 1);
+    return messageId;
   }
 
   /**
@@ -434,12 +454,14 @@ export class Synchronizer {
    */
   #reviewFailure(validity) {
     if (!this.#failure || this.#conversation.findUnsentQuestions(this.#page).length > 0) return;
-    const { kind, newAnswerId = "", regeneration } = this.#failure;
+    const { kind, newAnswerId = "", regeneration, edit } = this.#failure;
     // `#continue` sends the tool answers of a failed request again, but not those of a restored answer.
-    if (regeneration && validity === "applicable" && this.#conversation.hasUnsentToolAnswers(this.#page)) return;
+    const isRestored = Boolean(regeneration ?? edit);
+    if (isRestored && validity === "applicable" && this.#conversation.hasUnsentToolAnswers(this.#page)) return;
     this.#failure = undefined;
     if (validity !== "conflicting" || kind === "conflict") return;
-    if (this.#conversation.hasStored(newAnswerId)) return;
+    // The question of a restored edit is gone only if one of its attempts was stored.
+    if (edit || this.#conversation.hasStored(newAnswerId)) return;
     this.#failure = createFailure("conflict");
     this.#callbacks.showError(this.#failure.error);
   }
@@ -542,7 +564,7 @@ export class Synchronizer {
     } catch (error) {
       request.isInFlight = false;
       if (this.#request === request) this.#handleSendError(request, /** @type {Error} */ (error));
-      else this.#undoReplacedRegeneration(request);
+      else this.#undoReplacedRequest(request);
       this.#failAbandonedRequest();
       return;
     }
@@ -618,8 +640,21 @@ export class Synchronizer {
   }
 
   /**
+   * Restore what an edit or a regeneration has removed if it has failed after a new question had replaced it.
+   * @param {PendingRequest} request
+   */
+  #undoReplacedRequest(request) {
+    const chat = this.#chat;
+    if (chat.lastMessage?.id === request.lastId) return;
+    this.#undoReplacedRegeneration(request);
+    const restored = this.#conversation.undoEdit(request.lastId, this.#page, chat.generateId);
+    if (restored) chat.messages = restored;
+  }
+
+  /**
    * Show the error of a request. Its messages stay on the page, so that `regenerate()` can send them again.
-   * Those that a regeneration has removed return, because the next question would remove them from the stored chat.
+   * Those that an edit or a regeneration has removed return, because the next question would remove them from the
+   * stored chat.
    * @param {PendingRequest} request
    * @param {Pick<Failure, "error" | "kind">} failure
    */
@@ -627,12 +662,21 @@ export class Synchronizer {
     this.#request = undefined;
     const newAnswerId = delivery.answerId === lastId ? undefined : delivery.answerId;
     const page = this.#page;
-    const restored = this.#conversation.undoRegeneration(lastId, page);
+    /** @type {Failure} */
+    const failure = { error, kind, newAnswerId };
+    let shownId = lastId;
+    let restored = this.#conversation.undoRegeneration(lastId, page);
+    if (restored) {
+      shownId = restored.filter((message) => !page.includes(message)).at(-1)?.id;
+      failure.regeneration = { questionId: lastId, restoredId: shownId };
+    } else {
+      restored = this.#conversation.undoEdit(lastId, page, this.#chat.generateId);
+      shownId = restored?.at(-1)?.id ?? lastId;
+      failure.edit = restored && { sent: page, restored: [...restored] };
+    }
     if (restored) this.#chat.messages = restored;
-    const restoredId = restored?.filter((message) => !page.includes(message)).at(-1)?.id;
-    const regeneration = restored && { questionId: lastId, restoredId };
-    const refusedId = isRefused ? (restoredId ?? lastId) : undefined;
-    this.#failure = { error, kind, newAnswerId, refusedId, regeneration };
+    if (isRefused) failure.refusedId = shownId;
+    this.#failure = failure;
     if (delivery.state === "open") delivery.cancel(error);
     else this.#callbacks.showError(error);
   }

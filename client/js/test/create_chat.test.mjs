@@ -646,15 +646,6 @@ test("the answer of a regeneration whose response was lost replaces the restored
   assert.deepEqual([page.chat.messages, page.chat.error], [stored, undefined]);
 });
 
-test("a failed edit stays on the page, and goes with the next message", async () => {
-  const page = await openPage(TWO_TURNS);
-  page.chat.sendMessage({ text: "edited", messageId: "two" });
-  await page.respond("/api/chat", new Response("", { status: 503 }));
-  page.chat.sendMessage({ text: "three" });
-  const { body } = await page.beginAnswer("r2");
-  assert.deepEqual([textsOf(body.messages), body.removedIds], [["edited", "three"], ["b"]]);
-});
-
 test("a restored answer with an unsent decision keeps the error when an earlier message changes", async () => {
   const stored = turn("finished", [APPROVAL_PART]);
   const page = await openPage(stored, { sendAutomaticallyWhen: () => true });
@@ -668,6 +659,112 @@ test("a restored answer with an unsent decision keeps the error when an earlier 
   page.chat.sendMessage();
   const { body } = await page.beginAnswer("r2");
   assert.equal(body.messages.at(-1).parts[0].approval.approved, false);
+});
+
+// Failed edits
+
+const TWO_TEXTS = textsOf(TWO_TURNS);
+const EDITED_TURN = [
+  { ...question("edited"), id: "one" },
+  { ...SECOND_ANSWER, id: "c" },
+];
+const EDITS = {
+  "an edit": (chat) => chat.sendMessage({ text: "edited", messageId: "one" }),
+  "an edit by assistant-ui": (chat) => {
+    chat.messages = [];
+    chat.sendMessage({ text: "edited" });
+  },
+};
+
+/** Return a page whose edit of the first question has failed. */
+async function failEdit({ edit = EDITS["an edit"], status = 503, ...options } = {}) {
+  const page = await openPage(TWO_TURNS, options);
+  edit(page.chat);
+  await page.respond("/api/chat", new Response("failed", { status }));
+  return page;
+}
+
+/** Check that the next request only adds these questions to `TWO_TURNS`. */
+async function assertAppends(page, texts) {
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual([body.previousMessageId, textsOf(body.messages), body.removedIds], ["b", texts, []]);
+}
+
+for (const [name, edit] of Object.entries(EDITS)) {
+  test(`restores the turns after ${name} has failed, and keeps its text as an unsent question`, async () => {
+    const page = await failEdit({ edit });
+    await page.reload(TWO_TURNS);
+    assert.deepEqual(textsOf(page.chat.messages), [...TWO_TEXTS, "edited"]);
+    assert.equal(page.chat.error.statusCode, 503);
+    page.chat.sendMessage({ text: "three" });
+    await assertAppends(page, ["edited", "three"]);
+  });
+
+  test(`keeps the turns if a message overtakes ${name} that fails`, async () => {
+    const page = await openPage(TWO_TURNS);
+    edit(page.chat);
+    await advance();
+    page.chat.sendMessage({ text: "three" });
+    await page.respond("/api/chat", new Response("", { status: 503 }));
+    await assertAppends(page, ["edited", "three"]);
+  });
+
+  for (const [method, retry] of Object.entries({
+    "regenerate()": (chat) => chat.regenerate(),
+    "regenerate({ messageId })": (chat) => chat.regenerate({ messageId: chat.lastMessage.id }),
+    "sendMessage()": (chat) => chat.sendMessage(),
+  })) {
+    test(`${method} repeats ${name} that has failed twice`, async () => {
+      const page = await failEdit({ edit });
+      retry(page.chat);
+      await page.respond("/api/chat", new Response("", { status: 503 }));
+      assert.deepEqual(textsOf(page.chat.messages), [...TWO_TEXTS, "edited"]);
+      retry(page.chat);
+      const { body } = await page.beginAnswer("r2");
+      assert.deepEqual([textsOf(body.messages), body.removedIds.slice(-3)], [["edited"], ["a", "two", "b"]]);
+      assert.deepEqual(textsOf(page.chat.messages), ["edited", ""]);
+    });
+  }
+}
+
+test("the next message discards a refused edit", async () => {
+  const page = await failEdit({ status: 422 });
+  assert.deepEqual(textsOf(page.chat.messages), [...TWO_TEXTS, "edited"]);
+  page.chat.sendMessage({ text: "three" });
+  await assertAppends(page, ["three"]);
+});
+
+test("a failed edit goes along as the application has altered it", async () => {
+  function prepareSendMessagesRequest({ messages }) {
+    messages.at(-1).parts[0].text += "!";
+    return { body: { messages } };
+  }
+  const page = await failEdit({ prepareSendMessagesRequest });
+  page.chat.sendMessage({ text: "three" });
+  await assertAppends(page, ["edited!", "three!"]);
+});
+
+test("regenerate() does not repeat a failed edit after the chat has changed", async () => {
+  const page = await failEdit();
+  await page.reload([...TWO_TURNS, question("other")], "u1");
+  page.chat.regenerate();
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual([body.previousMessageId, textsOf(body.messages), body.removedIds], ["other", ["edited"], []]);
+});
+
+test("an edit whose response was lost replaces the restored turns and its unsent question", async () => {
+  const page = await failEdit();
+  await page.reload(EDITED_TURN, "r0");
+  assert.deepEqual([page.chat.messages, page.chat.error], [EDITED_TURN, undefined]);
+});
+
+test("the next message does not repeat an edit whose response was lost", async () => {
+  const page = await failEdit();
+  page.chat.sendMessage({ text: "three" });
+  await page.respond("/api/chat", new Response("", { status: 409 }));
+  await page.reload(EDITED_TURN, "r0");
+  const { body } = await page.beginAnswer("r2");
+  assert.deepEqual([body.previousMessageId, textsOf(body.messages), body.removedIds], ["c", ["three"], []]);
 });
 
 // Several members

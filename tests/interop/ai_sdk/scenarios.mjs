@@ -526,14 +526,15 @@ for (const status of [401, 408, 429, 503]) {
   });
 }
 
-scenario("a failed edit becomes a conflict when the chat changes", LATEST, async (tabs) => {
+scenario("a failed edit becomes a new question when the chat changes", LATEST, async (tabs) => {
   await importTexts(tabs.id, turns(0));
   const page = await tabs.synced().waitUntilWatching();
   page.network.loseNext("request");
   await page.chat.sendMessage({ text: question(1), messageId: page.chat.messages[0].id });
   await tabs.sendElsewhere(question(2));
-  await eventually(() => assert.deepEqual(page.texts, turns(0, 2)));
-  assert.match(page.chat.error.message, /try again/);
+  await eventually(() => assert.deepEqual(page.texts, [...turns(0, 2), question(1)]));
+  await page.chat.regenerate();
+  await page.waitForTexts(turns(0, 2, 1));
 });
 
 scenario("a recovered answer sends its tool result, even after a failed approval", VERSIONS, async (tabs) => {
