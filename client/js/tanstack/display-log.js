@@ -13,8 +13,8 @@ import { listShown, MESSAGE_START_TYPES } from "./events.js";
  * @property {number} shownAtMs
  * @property {string} responseId The latest response in it.
  * @property {Set<string>} refusedIds The messages of the requests from this view that the backend has refused.
- * @property {{sentIds: Set<string>, removedIds: string[]}} [failedRegeneration] The latest regeneration from this view
- *   that has failed for a temporary reason.
+ * @property {{sentIds: string[], removedIds: string[]}} [failedRemoval] The latest request from this view that was to
+ *   remove stored messages, such as an edit or a regeneration, and has failed for a temporary reason.
  */
 
 export class DisplayLog {

@@ -238,7 +238,15 @@ export class Session {
    */
   #changesStored(messages, removedIds) {
     const editedIds = messages.filter((message) => this.#questions.isEdited(message)).map(({ id }) => id);
-    return [...removedIds, ...editedIds].some((id) => !this.#unsent.has(id));
+    return this.#hasStored([...removedIds, ...editedIds]);
+  }
+
+  /**
+   * Return whether one of some messages that the page has shown is stored.
+   * @param {string[]} ids
+   */
+  #hasStored(ids) {
+    return ids.some((id) => !this.#unsent.has(id));
   }
 
   /**
@@ -254,16 +262,18 @@ export class Session {
 
   /**
    * Return the messages of the earlier requests from the same view whose changes a request must omit.
-   * These are the refused requests, and a failed regeneration unless the user has since removed or edited more.
+   * These are the refused requests, and a failed removal unless the user repeats it or has since removed more.
+   * The unsent question of a failed edit is not omitted, so it follows the stored messages.
    * @param {Message[]} messages
    * @param {Proof} proof
    */
   #findOmittedIds(messages, { view, removedIds }) {
-    const { refusedIds, failedRegeneration } = view;
-    if (!failedRegeneration) return refusedIds;
-    const laterRemovedIds = removedIds.filter((id) => !failedRegeneration.removedIds.includes(id));
-    if (this.#changesStored(messages, laterRemovedIds)) return refusedIds;
-    return new Set([...refusedIds, ...failedRegeneration.sentIds]);
+    const { refusedIds, failedRemoval } = view;
+    if (!failedRemoval || failedRemoval.sentIds.at(-1) === messages.at(-1)?.id) return refusedIds;
+    const laterRemovedIds = removedIds.filter((id) => !failedRemoval.removedIds.includes(id));
+    if (this.#hasStored(laterRemovedIds)) return refusedIds;
+    const sentIds = failedRemoval.sentIds.filter((id) => !this.#unsent.has(id));
+    return new Set([...refusedIds, ...failedRemoval.removedIds, ...sentIds]);
   }
 
   /**
@@ -334,10 +344,11 @@ export class Session {
       if (isTemporary(error)) {
         const recovered = await this.#recover(runId);
         if (recovered) return recovered;
-        if (this.#isRegeneration(messages, proof)) {
-          view.failedRegeneration = { sentIds: new Set(messages.map(({ id }) => id)), removedIds };
-          return { state: "failed", error };
+        if (isQuestion && this.#hasStored(change.removedIds)) {
+          view.failedRemoval = { sentIds: messages.map(({ id }) => id), removedIds };
         }
+        // The page keeps any other removal, because `reload()` could not repeat it from the stored messages.
+        if (this.#isRegeneration(messages, proof)) return { state: "failed", error };
         return { state: isQuestion && !showsOmittedChange ? "retryable" : "failed", error };
       }
       // Every open page of the user executes a client tool, and the backend accepts only the first result.

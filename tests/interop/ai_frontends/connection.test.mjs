@@ -13,6 +13,8 @@ const NOT_SENT = "Your message was not sent, because another member's answer had
 /** A network that a test can disconnect. An outage also loses the replies that are in flight. */
 class Network {
   isOnline = true;
+  /** Whether an outage begins after the backend has received the next request. */
+  losesNextReply = false;
   failureCount = 0;
   postCount = 0;
   downloadedBytes = 0;
@@ -20,6 +22,10 @@ class Network {
   send = async ({ method }, send) => {
     if (method === "POST") this.postCount++;
     const response = this.isOnline && (await send());
+    if (method === "POST" && this.losesNextReply) {
+      this.losesNextReply = false;
+      this.isOnline = false;
+    }
     if (!this.isOnline) {
       this.failureCount++;
       throw new TypeError("offline");
@@ -129,6 +135,84 @@ test("a question that overtakes a failing regeneration keeps the answer", async 
   failure.resolve(new Response(null, { status: 503 }));
   await waitForText([page, await app.open()], [...texts, "text", "An answer"]);
 });
+
+/** The changes of the first turn, the texts that they leave, and the question that stays unsent if they fail. */
+const FIRST_TURN_CHANGES = {
+  regeneration: { texts: ["text"], unsent: [], change: (page) => reloadWith(page, page.getMessages().slice(0, 1)) },
+  "edit that keeps its ID": {
+    texts: ["edited text"],
+    unsent: [],
+    change: (page) => reloadWith(page, [question(page.getMessages()[0].id, "edited text")]),
+  },
+  edit: {
+    texts: ["edited text"],
+    unsent: ["edited text"],
+    change(page) {
+      page.setMessagesManually([]);
+      return page.sendMessage("edited text");
+    },
+  },
+};
+
+function reloadWith(page, messages) {
+  page.setMessagesManually(messages);
+  return page.reload();
+}
+
+/** Return a page with two turns, and its network. */
+async function openTwoTurns(app, network = new Network()) {
+  const stored = ["text", "An answer", "second text", "An answer"];
+  const toMessage = (text, index) => ({ ...question(`m${index}`, text), role: index % 2 ? "assistant" : "user" });
+  await app.chats.updateMessages("chat", () => stored.map(toMessage), app);
+  return { stored, network, page: await app.open("chat", {}, network.send) };
+}
+
+for (const [name, { change, texts, unsent }] of Object.entries(FIRST_TURN_CHANGES)) {
+  test(`a question after a failed ${name} keeps the stored turns`, async (t) => {
+    const app = new Application(t);
+    const failures = [new Response(null, { status: 503 })];
+    const { page, stored } = await openTwoTurns(app, {
+      send: async ({ body }, send) => (body && failures.pop()) || send(),
+    });
+    await change(page);
+    assert.equal(page.currentError().status, 503);
+    await page.sendMessage("next text");
+    await waitForText([page, await app.open()], [...stored, ...unsent, "next text", "An answer"]);
+  });
+
+  test(`a question that fails after a failed ${name} keeps the stored turns in its retry`, async (t) => {
+    const app = new Application(t);
+    const { page, stored, network } = await openTwoTurns(app);
+    network.isOnline = false;
+    await change(page);
+    await page.sendMessage("next text");
+    network.isOnline = true;
+    await page.reload();
+    await waitForText([page, await app.open()], [...stored, ...unsent, "next text", "An answer"]);
+  });
+
+  test(`reload repeats a failed ${name} until it succeeds`, async (t) => {
+    const app = new Application(t);
+    const failures = [503, 429].map((status) => new Response(null, { status }));
+    const { page } = await openTwoTurns(app, { send: async ({ body }, send) => (body && failures.pop()) || send() });
+    await change(page);
+    await page.reload();
+    await waitForText([page], texts);
+    await page.reload();
+    await waitForText([page, await app.open()], [...texts, "An answer"]);
+  });
+
+  test(`a question follows the ${name} whose reply was lost in an outage`, async (t) => {
+    const app = new Application(t);
+    const { page, network } = await openTwoTurns(app);
+    network.losesNextReply = true;
+    await change(page);
+    await eventually(async () => assert.deepEqual(textOf(await app.messages()), [...texts, "An answer"]));
+    network.isOnline = true;
+    await page.sendMessage("next text");
+    await waitForText([page, await app.open()], [...texts, "An answer", "next text", "An answer"]);
+  });
+}
 
 test("a deletion clears the page, and the next question starts a new chat", async (t) => {
   const app = new Application(t);
