@@ -155,6 +155,41 @@ def test_reports_exhausted_answer_to_hook(page: Page, client: sync.Client) -> No
     assert page.calls("onExhausted") == [{"chatId": "c", "questionId": "q", "tenant": page.tenant, "user": "ann"}]
 
 
+def send_failing_regeneration(client: sync.Client, page: Page) -> Json:
+    """Fail the regeneration of an answer and its first attempt, and return the old answer."""
+    question = page.question("Pay", "q")
+    old = page.complete("c", [question], script=page.answer("Old"))["message"]
+    wait_for_end_of_jobs(client, page)
+    page.set_script([THROW])
+    page.complete("c", [question], script=[THROW], trigger="regenerate-message")
+    page.wait_for("onFinish", 3)
+    return old
+
+
+def test_failed_regeneration_is_undone_only_after_last_attempt(page: Page, client: sync.Client) -> None:
+    recover(page, retryDelaySeconds=NEVER_DUE_S, maxAttempts=2, onExhausted=True)
+    old = send_failing_regeneration(client, page)
+    assert page.request("GET", "/c").json()["messages"][1]["metadata"]["responseStatus"] == "failed"
+    deliver_jobs(client, page, "c")
+    page.wait_for("onFinish", 4)
+    # A crash after the restoration repeats the delivery, which must still reach the hook.
+    for count in (1, 2):
+        deliver_jobs(client, page, "c")
+        assert read_answer(page) == old
+        assert len(page.calls("onExhausted")) >= count
+    assert len(page.calls("generate")) == 4
+
+
+def test_stop_undoes_failed_regeneration(page: Page, client: sync.Client) -> None:
+    recover(page, retryDelaySeconds=NEVER_DUE_S, onExhausted=True)
+    old = send_failing_regeneration(client, page)
+    page.stop("c")
+    deliver_jobs(client, page, "c")
+    assert read_answer(page) == old
+    assert len(page.calls("generate")) == 3
+    assert page.calls("onExhausted") == []
+
+
 def test_delivery_replaces_its_job_while_answer_runs(page: Page, client: sync.Client) -> None:
     recover(page)
     gate = new_id()

@@ -19,10 +19,12 @@ import {
   toPrompt,
 } from "./ai-sdk/requests.js";
 import { followResponse, readToEnd, replayResponse, stopResponse, writeResponse } from "./ai-sdk/responses.js";
+import { isEmptyFailure } from "./ai-sdk/transcript.js";
 import { toVisitorHistory } from "./ai-sdk/visitors.js";
 import { ChatBackend } from "./chats/backend.js";
-import { ignoreMissing, isMissing, RequestError, toRefusal } from "./chats/errors.js";
+import { ignoreMissing, ignoreUnwritable, isMissing, RequestError, toRefusal } from "./chats/errors.js";
 import { copyJson, readJsonObject, respond } from "./chats/json.js";
+import { hasOutput } from "./chats/regeneration.js";
 import { childPath, createId } from "./chats/store.js";
 import { ClusterError } from "./cluster.js";
 import { keepAlive } from "./keep-alive.js";
@@ -237,10 +239,14 @@ export function createChatHandler(options) {
     const { user } = origin;
     /** @type {Message[]} */
     let prompt = [];
+    let mayRegenerate = false;
     /** @param {string} responseId */
     async function plan(responseId) {
       const conversation = await change(responseId);
       prompt = toPrompt(conversation);
+      // A new question is no regeneration, and neither is the continuation of an answer with output.
+      const isNewQuestion = !log.transcript.find(conversation.at(-2)?.id ?? "");
+      mayRegenerate = !isNewQuestion && !hasOutput(conversation.slice(-1), "text");
       await meter?.pause();
       return conversation;
     }
@@ -271,7 +277,10 @@ export function createChatHandler(options) {
     const job = { chatId: chat.id, questionId, tenant, user };
     const writing = recovery && origin.request ? recovery.holdDuring(job, write) : write();
     meter?.startAnswer(writing);
-    const finishing = writing.catch(backend.onError).then(() => finish(chat, user, answer, responseMeter));
+    const undoesFailure = mayRegenerate && !recovery && origin.request !== undefined;
+    const finishing = writing
+      .catch(backend.onError)
+      .then(() => finish(chat, user, answer, responseMeter, undoesFailure));
     const retained = log.transcript.retainedIds.map((id) => childPath(chat, id));
     const ending = Promise.all([
       backend.track(finishing, shutdown),
@@ -296,7 +305,7 @@ export function createChatHandler(options) {
       if (state !== "startable") throw new NotStartableError(state);
       signal?.throwIfAborted();
       backend.requireOpen();
-      return applyAttempt(log.transcript, responseId, user);
+      return applyAttempt(log.transcript, questionId, responseId, user);
     }
     const starting = startResponse(chat, log, change, { user, body: {} });
     // A shutdown must also wait for a call that is about to start a response. The caller receives its error.
@@ -315,6 +324,7 @@ export function createChatHandler(options) {
     const chat = store.open(tenant, chatId);
     const log = await ChatLog.read(store, chat);
     const state = findAnswerState(log.transcript, questionId, user, maxAttempts);
+    if (state === "exhausted") await log.undoFailedRegeneration(backend.onError);
     if (state !== "startable") return state;
     if (!attemptLimiter.tryAcquire(tenant, user)) return "postponed";
     const release = () => attemptLimiter.release(tenant, user);
@@ -348,6 +358,7 @@ export function createChatHandler(options) {
       const { state } = error;
       if (state === "streaming")
         return waitForAnswer(chat, /** @type {Message} */ (transcript.extendedMessage), signal);
+      if (state === "exhausted") await log.undoFailedRegeneration(backend.onError);
       if (state !== "finished" && state !== "stopped") return { status: state };
       return { status: state, message: toUIMessages(transcript.messages).at(-1) };
     }
@@ -376,16 +387,28 @@ export function createChatHandler(options) {
    * @param {string} user
    * @param {Message} answer The message that the response extends.
    * @param {ResponseMeter} meter
+   * @param {boolean} undoesFailure Whether the response may be a regeneration that no backend will continue.
    */
-  async function finish(chat, user, answer, meter) {
-    if (!onFinish && !meter.hasProgress) return;
+  async function finish(chat, user, answer, meter, undoesFailure) {
+    if (!onFinish && !meter.hasProgress && !undoesFailure) return;
     const builder = await readToEnd(store, chat, answer).catch(ignoreMissing);
     if (!builder) return;
     await compactResponse(store, chat, builder).catch(backend.onError);
     const stored = await builder.build();
     const { responseId, responseStatus: status } = stored.metadata;
+    if (undoesFailure && isEmptyFailure(stored)) await undoResponse(chat, responseId).catch(backend.onError);
     const [message] = toUIMessages([stored]);
     await onFinish?.({ message, responseId, status, tenant: chat.tenant, user, chatId: chat.id });
+  }
+
+  /**
+   * Undo a failed regeneration, unless it has a later response. If this fails, the next load of the history does it.
+   * @param {Chat} chat
+   * @param {string} responseId
+   */
+  async function undoResponse(chat, responseId) {
+    const log = await ChatLog.read(store, chat);
+    if (log.transcript.newestId === responseId) await log.undoFailedRegeneration(backend.onError);
   }
 
   /**
@@ -406,7 +429,14 @@ export function createChatHandler(options) {
 
   /** @param {ChatContext} context */
   async function loadHistory({ chat, query, user }) {
-    const { transcript, isStreaming, terminal } = await ChatLog.read(store, chat);
+    const log = await ChatLog.read(store, chat);
+    // The writer may have crashed, or may not have got that far yet. After an attempt, its caller decides.
+    const isRequested = log.transcript.newestId === log.transcript.requestedResponseId;
+    if (!recovery && isRequested && !chat.isShared) {
+      // A chat must stay readable while the cluster rejects writes.
+      await log.undoFailedRegeneration(backend.onError).catch(backend.onError);
+    }
+    const { transcript, isStreaming, terminal } = log;
     const changes = transcript.changesAfter(query.get("after") ?? "");
     if (chat.isShared) return respond(toVisitorHistory(changes));
     const messages = changes.messages.map((message) => {
@@ -463,9 +493,10 @@ export function createChatHandler(options) {
       await log.commit(() => stopFailedAnswer(log.transcript, responseId));
       // This wakes the idle pages. The stop is stored, so the request must not fail.
       await log.tidy().catch(backend.onError);
+      if (log.transcript.lastAnswer?.metadata.responseId === responseId)
+        await log.undoFailedRegeneration(backend.onError);
     } catch (error) {
-      if (!(error instanceof ClusterError)) throw error;
-      if (error.status !== 413 && !["quota_exceeded", "offset_gone"].includes(error.code)) ignoreMissing(error);
+      ignoreUnwritable(error);
     }
   }
 

@@ -151,6 +151,7 @@ export function createChatHandler(options) {
     const log = await readAfterEnd(backend, chat, responseId).catch(ignoreMissing);
     const answer = log?.transcript.findAnswer(responseId);
     if (!log || !answer) return;
+    await log.undoFailedRegeneration();
     const compacting = compactChat(backend, chat, log, shutdownSignal).catch(ignoreMissing).catch(backend.onError);
     const messages = toUIMessages(copyJson(answer.messages));
     try {
@@ -217,7 +218,8 @@ export function createChatHandler(options) {
     });
     meter.startAnswer(writing);
     const finalizing = writing.catch(backend.onError).then(async () => {
-      if (options.onFinish || writer.hasDiscardableEvents || log.needsCompaction) {
+      const isRegeneration = log.transcript.regenerated.length > 0;
+      if (options.onFinish || writer.hasDiscardableEvents || log.needsCompaction || isRegeneration) {
         await finalize(chat, user, runId, shutdown.signal);
       }
     });
@@ -229,6 +231,8 @@ export function createChatHandler(options) {
   /** @param {ChatContext} context */
   async function loadHistory({ chat, user, query }) {
     const log = await ChatLog.open(backend, chat);
+    // Its writer may have crashed.
+    if (!chat.isShared) await log.undoFailedRegeneration();
     const history = await log.history(query.get("after") ?? "");
     return respond(chat.isShared ? toVisitorHistory(history) : { ...history, ...log.describeAnswer(user) });
   }

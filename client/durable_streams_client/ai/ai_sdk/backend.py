@@ -52,10 +52,11 @@ from durable_streams_client.ai.ai_sdk.responses import (
     read_to_end,
     stop_response,
 )
+from durable_streams_client.ai.ai_sdk.transcript import is_empty_failure
 from durable_streams_client.ai.chats.answer_writer import DEFAULT_ERROR_TEXT, OpenSource, resolve
 from durable_streams_client.ai.chats.backend import ChatBackend, OwnTenant
 from durable_streams_client.ai.chats.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks, repair_surrogates
-from durable_streams_client.ai.chats.errors import NO_STORE, RequestError, to_refusal
+from durable_streams_client.ai.chats.errors import NO_STORE, UNWRITABLE_CHAT_ERRORS, RequestError, to_refusal
 from durable_streams_client.ai.chats.hooks import (
     BeforeSend,
     Generate,
@@ -71,12 +72,10 @@ from durable_streams_client.ai.chats.routes import RouteContext, Routes
 from durable_streams_client.ai.chats.store import Chat
 from durable_streams_client.ai.chats.user_limits import MeteredResponse, RequestMeter
 from durable_streams_client.errors import (
+    DurableStreamError,
     ModelError,
-    QuotaExceededError,
     RetentionGoneError,
-    StreamFullError,
     StreamNotFoundError,
-    TooLargeError,
     UnavailableError,
 )
 from durable_streams_client.streams.keep_alive import RECHECK_INTERVAL_S, RENEWALS_PER_TTL, KeepAlive
@@ -482,6 +481,10 @@ class AiSdkChats(ChatBackend):
 
     async def _load_history(self, context: RouteContext) -> Response:
         log = await self._read_log(self._open_chat(context))
+        # The writer may have crashed, or may not have got that far yet. After an attempt, its caller decides.
+        if self._recovery is None and log.transcript.newest_id == log.transcript.requested_response_id:
+            with suppress(DurableStreamError):  # A chat must stay readable while the cluster rejects writes.
+                await log.undo_failed_regeneration()
         history = await context.meter.compute(_encode_history, log, context.query("after"), context.user)
         return MeteredResponse(context.meter, history, HTTPStatus.OK, NO_STORE, JSON_TYPE)
 
@@ -523,13 +526,16 @@ class AiSdkChats(ChatBackend):
 
     async def _prevent_attempts(self, chat: Chat, response_id: str) -> None:
         """Store the stop of a response that has failed. A chat that is full or deleted cannot get an attempt either."""
-        with suppress(QuotaExceededError, StreamFullError, TooLargeError, StreamNotFoundError, RetentionGoneError):
+        with suppress(*UNWRITABLE_CHAT_ERRORS):
             log = await self._read_log(chat)
 
             async def change(_update_id: str) -> list[Message]:
                 return stop_failed_answer(log.transcript, response_id)
 
             await log.update(change)
+            answer = log.transcript.last_answer
+            if answer is not None and answer["metadata"]["responseId"] == response_id:
+                await log.undo_failed_regeneration()
 
     async def _serve_changes(self, context: RouteContext) -> Response:
         """Respond with the ID of the newest response or update once it differs from ``after``."""
@@ -550,6 +556,8 @@ class AiSdkChats(ChatBackend):
         if state == "streaming":
             assert log.transcript.extended_message is not None
             return await _wait_for_answer(chat, log.transcript.extended_message)
+        if state == "exhausted":
+            await log.undo_failed_regeneration()
         if state in ("finished", "stopped"):
             return Completion(state, repair_surrogates(log.transcript.messages[-1]))
         return Completion(state)
@@ -558,6 +566,8 @@ class AiSdkChats(ChatBackend):
         """Act like ``complete_answer`` within the user's limit, but return as soon as the answer is running."""
         log = await self._read_log(self._store.open(job.tenant, job.chat_id))
         state = find_answer_state(log.transcript, job.question_id, job.user, max_attempts)
+        if state == "exhausted":
+            await log.undo_failed_regeneration()
         if state != "startable":
             return state
         if not self._attempt_limiter.try_acquire(job.tenant, job.user):
@@ -595,7 +605,7 @@ class AiSdkChats(ChatBackend):
                 raise _NotStartableError(state)
             if self._writer.is_shutting_down:
                 raise UnavailableError("cannot start a response: the chat backend is shutting down")
-            return await asyncio.to_thread(apply_attempt, log.transcript, response_id, job.user)
+            return await asyncio.to_thread(apply_attempt, log.transcript, job.question_id, response_id, job.user)
 
         origin = Origin(chat_id=job.chat_id, tenant=job.tenant, user=job.user, body={}, request=None)
         starting = self._writer.run_in_background(self._start_response(log, change, hooks, origin), "chat attempt")
@@ -636,8 +646,10 @@ class AiSdkChats(ChatBackend):
         context = GenerateContext(messages=prompt, question_id=question_id, **origin)
         call_model: OpenSource = partial(hooks.generate, context)
         sink = UIMessageSink(producer, partial(self._writer.report_failure, path))
+        background = self._store.open(origin["tenant"], chat.id)
+        undoes_failure = bool(log.transcript.regenerated) and recovery is None and origin["request"] is not None
         finalize = partial(
-            self._finalize, self._store.open(origin["tenant"], chat.id), message, sink.meter, hooks.on_finish, origin
+            self._finalize, background, message, sink.meter, hooks.on_finish, origin, undoes_failure=undoes_failure
         )
         if recovery is None:
             writing = self._writer.start_writing(path, response_id, call_model, sink, finalize)
@@ -660,15 +672,25 @@ class AiSdkChats(ChatBackend):
         progress: ResponseMeter,
         on_finish: Callable[[AiSdkFinishContext], object] | None,
         origin: Origin,
+        *,
+        undoes_failure: bool,
     ) -> None:
-        """Compact a response, and pass it to the application. Only the store knows which chunks preceded a stop."""
-        if on_finish is None and not progress.has_progress:
+        """Compact a response, and pass it to the application. Only the store knows which chunks preceded a stop.
+
+        With ``undoes_failure``, the response is a regeneration that no backend will continue.
+        """
+        if on_finish is None and not progress.has_progress and not undoes_failure:
             return
         try:
             builder = await read_to_end(chat, message)
         except StreamNotFoundError:
             return
         await self._compactor.compact(chat, builder)
+        if undoes_failure and is_empty_failure(builder.message):
+            with suppress(DurableStreamError):  # The next load of the history tries again.
+                log = await self._read_log(chat)
+                if log.transcript.newest_id == message["metadata"]["responseId"]:
+                    await log.undo_failed_regeneration()
         if on_finish is None:
             return
         stored = await asyncio.to_thread(repair_surrogates, builder.message)

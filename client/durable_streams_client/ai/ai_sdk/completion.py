@@ -41,14 +41,25 @@ def find_answer_state(transcript: Transcript, question_id: str, user: str, max_a
     ids = [message["id"] for message in transcript.messages]
     if question_id not in ids:
         return "removed"
+    restoration = transcript.restoration
+    if restoration is not None and restoration.question_id == question_id:
+        # The backend that has undone the regeneration cannot know of a job in the application's own queue.
+        state = _find_state_of(transcript, restoration.answer, user, max_attempts)
+        return "removed" if state == "stopped" else state
     answer = transcript.last_answer
     later_ids = ids[ids.index(question_id) + 1 :]
     if later_ids != ([answer["id"]] if answer else []):
         return "superseded"
-    if not transcript.belongs_to(answer or question, user):
+    if answer is not None:
+        return _find_state_of(transcript, answer, user, max_attempts)
+    if not transcript.belongs_to(question, user):
         return "foreign"
-    if answer is None:
-        return "removed" if transcript.has_had_successor(question) else "startable"
+    return "removed" if transcript.has_had_successor(question) else "startable"
+
+
+def _find_state_of(transcript: Transcript, answer: Message, user: str, max_attempts: int) -> AnswerState:
+    if not transcript.belongs_to(answer, user):
+        return "foreign"
     status = answer["metadata"]["responseStatus"]
     if status == "failed":
         return "startable" if transcript.count_attempts(answer) < max_attempts else "exhausted"

@@ -24,7 +24,7 @@ from durable_streams_client.ai.ai_sdk.responses import create_response, stop_res
 from durable_streams_client.ai.ai_sdk.transcript import RecordHeader, Transcript
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter
 from durable_streams_client.ai.chats.chunks import Chunk
-from durable_streams_client.ai.chats.errors import RequestError
+from durable_streams_client.ai.chats.errors import UNWRITABLE_CHAT_ERRORS, RequestError
 from durable_streams_client.ai.chats.format_version import require_supported_format
 from durable_streams_client.ai.chats.json_incremental import parse_page
 from durable_streams_client.ai.chats.json_validation import MAX_CHAT_BYTES, is_same
@@ -154,6 +154,20 @@ class ChatLog:
                 return
             await self.refresh()
         raise RequestError(f'cannot update chat "{self.chat.id}": it keeps changing; try again', HTTPStatus.CONFLICT)
+
+    async def undo_failed_regeneration(self) -> None:
+        """Restore what the newest response has removed, if it is a regeneration that has failed before any output.
+
+        The caller must know that no backend will continue the response. A chat that has changed meanwhile stays as is.
+        """
+
+        async def change(_update_id: str) -> list[Message]:
+            return self.transcript.plan_restoration() or self.transcript.messages
+
+        if self.transcript.plan_restoration() is not None:
+            with contextlib.suppress(*UNWRITABLE_CHAT_ERRORS):
+                await self.update(change)
+                await self.refresh()
 
     async def tidy(self) -> None:
         """Store the title, and start to delete the responses that the log contains. Each commit repeats this."""

@@ -38,6 +38,7 @@ from durable_streams_client.ai.chats.input import (
 from durable_streams_client.ai.chats.json_validation import is_same, validate_messages
 from durable_streams_client.ai.chats.members import ForeignAnswerError
 from durable_streams_client.ai.chats.references import resolve_references, validate_change
+from durable_streams_client.ai.chats.regeneration import has_output
 from durable_streams_client.ai.chats.turns import add_missing_replies
 
 STALE_TEXT = "The chat was changed in another tab. Reload the page and try again."
@@ -116,7 +117,8 @@ def apply_request(
     shown = resolve_references(body, transcript.messages)
     if shown is None:
         raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
-    body = {**body, "messages": shown}
+    earlier = [message for message in shown[:-1] if not _is_undone_answer(transcript, message)]
+    body = {**body, "messages": [*earlier, shown[-1]]}
     files = FileUrlValidator(file_origins, transcript.all_versions)
     resolved = (_resolve(transcript, sent, client_tools, files) for sent in body["messages"])
     messages = [message for message in resolved if message is not None]
@@ -142,8 +144,11 @@ def apply_request(
         _require_listed_removals(transcript.messages, [*messages, answer], body.get("removedIds", []))
     require_capacity(messages, transcript.all_versions)
     validate_chat_value_count(transcript.count_values_with([*messages, answer]))
-    metadata = {**answer["metadata"], "responseId": response_id, "responseStatus": "streaming"}
-    return [*messages, {**answer, "metadata": metadata}]
+    return [*messages, _start_streaming(answer, response_id)]
+
+
+def _start_streaming(answer: Message, response_id: str) -> Message:
+    return {**answer, "metadata": {**answer["metadata"], "responseId": response_id, "responseStatus": "streaming"}}
 
 
 def find_new_messages(transcript: Transcript, conversation: list[Message]) -> list[Message]:
@@ -153,6 +158,14 @@ def find_new_messages(transcript: Transcript, conversation: list[Message]) -> li
     """
     questions = (message for message in conversation if message["role"] == "user")
     return copy_messages([message for message in questions if not transcript.has_stored(message)])
+
+
+def _is_undone_answer(transcript: Transcript, sent: Message) -> bool:
+    """Return whether the backend has removed an answer without output. A plain page keeps sending it."""
+    stored = transcript.find(sent["id"])
+    if stored is None or stored["role"] != "assistant":
+        return False
+    return transcript.is_revoked(sent) and not has_output([stored], "text")
 
 
 def _has_only_last_message(body: Chunk) -> bool:
@@ -188,8 +201,12 @@ def append_question(transcript: Transcript, question: Message) -> list[Message]:
     return messages
 
 
-def apply_attempt(transcript: Transcript, response_id: str, user: str) -> list[Message]:
-    """Return the messages with which the backend answers the last question, or continues the last answer."""
+def apply_attempt(transcript: Transcript, question_id: str, response_id: str, user: str) -> list[Message]:
+    """Return the messages with which the backend starts or continues a question's ``startable`` answer."""
+    restoration = transcript.restoration
+    if restoration is not None and restoration.question_id == question_id:
+        kept = [*_find_messages_before(transcript, question_id), transcript.find_versions(question_id)[0]]
+        return [*kept, _start_streaming(restoration.answer, response_id)]
     # A page that shows the whole chat would send this request.
     request = {"messages": transcript.messages, "lastResponseId": transcript.newest_id, "trigger": "submit-message"}
     return apply_request(transcript, request, response_id, (), user)

@@ -4,7 +4,8 @@ Each request of a page and each update by the backend is one record, with these 
 
 - ``formatVersion``: The version of the format. A compaction record has it too.
 - ``responseId``: The ID of the record. The response to a request extends the last message. An update has no response.
-- ``isUpdate``: Whether the backend made the change. The stop of a failed answer is also an update.
+- ``isUpdate``: Whether the backend made the change. The stop of a failed answer is also an update, and so is the
+  restoration of what a failed regeneration has removed.
 - ``user``: The user who owns the last message from now on. An update has one only if it adds a question.
 - ``isAttempt``: True if ``complete_answer`` has started the response. Other records omit it.
 - ``result``: The message that the previous response has written. It is null if there is none or if it is large.
@@ -29,6 +30,7 @@ from durable_streams_client.ai.chats.format_version import FORMAT_VERSION
 from durable_streams_client.ai.chats.input import count_values
 from durable_streams_client.ai.chats.json_validation import is_same
 from durable_streams_client.ai.chats.members import is_own_response
+from durable_streams_client.ai.chats.regeneration import append_regenerated, find_regenerated, has_output
 from durable_streams_client.ai.chats.versions import select_removed
 
 _CURSOR = re.compile(r"(\w+)\.([0-9]{1,9})")
@@ -48,6 +50,13 @@ class _Change(NamedTuple):
 
     keep: int
     old_ids: list[str]
+
+
+class Restoration(NamedTuple):
+    """The question of a regeneration that was undone, and its answer, which has failed and may have been stopped."""
+
+    question_id: str
+    answer: Message
 
 
 class Transcript:
@@ -82,6 +91,10 @@ class Transcript:
         """The terminal chunk of each compacted response, by ID."""
         self.extended_message: Message | None = None
         """The message that the newest response extends, as it was at the start. It is None after an update."""
+        self.regenerated: list[Message] = []
+        """The messages that the last answer has replaced, if it is a regeneration."""
+        self.restoration: Restoration | None = None
+        """The regeneration that the newest record has undone."""
 
     @property
     def messages(self) -> list[Message]:
@@ -122,6 +135,17 @@ class Transcript:
     def has_had_successor(self, message: Message) -> bool:
         """Return whether another message has ever followed this one in the conversation."""
         return message["id"] in self._ids_with_successor
+
+    def plan_restoration(self) -> list[Message] | None:
+        """Return the conversation with what a regeneration has removed, if its answer has failed without output."""
+        if all(map(is_empty_failure, self.regenerated)):
+            return None
+        answer = self.messages[-1]
+        # The only update that keeps `regenerated` is the stop of a failed answer.
+        has_failed = self.result is None or answer["metadata"]["responseStatus"] == "failed"
+        if not has_failed or has_output([answer], "text"):
+            return None
+        return append_regenerated(self.messages[:-1], self.regenerated)
 
     def measure_result(self) -> int:
         """Return the number of bytes that ``result`` would add to the log."""
@@ -233,6 +257,7 @@ class Transcript:
             self._store(message)
         self._ids[record["keep"] :] = record["ids"]
         self._track_removals(old_messages, set(record["ids"]), is_update=record["isUpdate"])
+        self._track_regeneration(old_messages, record)
         if "user" in record:
             self._users[self._ids[-1]] = record["user"]
         if record.get("isAttempt"):
@@ -256,6 +281,23 @@ class Transcript:
         ]
         self._logged[message["id"]] = {**message, "parts": parts}
 
+    def _track_regeneration(self, old_messages: list[Message], record: Chunk) -> None:
+        new_messages = [self._logged[message_id] for message_id in record["ids"]]
+        self.restoration = None
+        if len(old_messages) == len(new_messages) == 1 and old_messages[0]["id"] == new_messages[0]["id"]:
+            is_continuation_or_stop = not record["isUpdate"] or _has_same_response(old_messages[0], new_messages[0])
+            if not is_continuation_or_stop:
+                self.regenerated = []
+        elif record["isUpdate"]:
+            replaces_empty_answer = len(old_messages) == 1 and not has_output(old_messages, "text")
+            if replaces_empty_answer and self.regenerated and new_messages[-1:] == self.regenerated[-1:]:
+                self.restoration = Restoration(self._ids[record["keep"] - 1], old_messages[0])
+            self.regenerated = []
+        elif all(message["id"] != new_messages[-1]["id"] for message in old_messages):
+            self.regenerated = find_regenerated(old_messages, new_messages[:-1], self.regenerated, "text")
+        else:  # A continuation has also changed another message.
+            self.regenerated = []
+
     def _track_removals(self, old_messages: list[Message], new_ids: set[str], *, is_update: bool) -> None:
         self._revoked_ids -= new_ids
         for old in old_messages:
@@ -273,6 +315,12 @@ class Transcript:
                 self._revoked_ids.add(message_id)
             if is_update:
                 self._revoked_counts[message_id] = len(versions)
+
+
+def is_empty_failure(message: Message) -> bool:
+    """Return whether a stored message is an answer that has failed before any output."""
+    has_failed = message["role"] == "assistant" and get_object(message, "metadata").get("responseStatus") == "failed"
+    return has_failed and not has_output([message], "text")
 
 
 def _has_same_response(old: Message, new: Message) -> bool:

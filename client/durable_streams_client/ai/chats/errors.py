@@ -25,6 +25,8 @@ log = logging.getLogger(__name__)
 
 NO_STORE = {"Cache-Control": "no-store"}
 UNAVAILABLE_TEXT = "The chat storage is unavailable. Try again."
+UNWRITABLE_CHAT_ERRORS = (QuotaExceededError, StreamFullError, TooLargeError, StreamNotFoundError, RetentionGoneError)
+"""The errors of a write to a chat that is full or deleted."""
 
 
 class RequestError(ValueError):

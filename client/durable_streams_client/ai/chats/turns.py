@@ -25,7 +25,7 @@ def add_missing_replies(messages: list[Message], text_field: str) -> list[Messag
     prompt: list[Message] = []
     needs_reply = False
     for message in messages:
-        content = [part for part in message["parts"] if _is_content(part, text_field)]
+        content = [part for part in message["parts"] if is_content(part, text_field)]
         if content and message["role"] == "user":
             if needs_reply:
                 prompt += _add_reply(prompt.pop(), {"type": "text", text_field: NO_REPLY_TEXT})
@@ -56,7 +56,8 @@ def _add_reply(message: Message, reply: Part) -> list[Message]:
     return [message, {"id": f"{message['id']}-no-reply", "role": "assistant", "metadata": {}, "parts": [reply]}]
 
 
-def _is_content(part: Part, text_field: str) -> bool:
+def is_content(part: Part, text_field: str) -> bool:
+    """Return whether a part is neither empty text nor an annotation, such as reasoning or a source."""
     if part.get("type") == "text":
         return bool(part.get(text_field))
     return not get_text(part, "type").startswith(_ANNOTATION_PREFIXES)

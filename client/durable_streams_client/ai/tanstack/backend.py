@@ -286,7 +286,8 @@ class TanStackChats(ChatBackend):
 
         async def finalize() -> None:
             ended.set()
-            if hooks.on_finish is not None or has_discarded_events or sink.has_discardable_events:
+            needs_compaction = has_discarded_events or sink.has_discardable_events
+            if hooks.on_finish is not None or needs_compaction or transcript.regenerated:
                 background = self._store.open(origin["tenant"], chat.id)
                 await _finalize(ChatLog(background, self._writer), response_id, hooks.on_finish, origin)
 
@@ -300,6 +301,7 @@ class TanStackChats(ChatBackend):
         """Respond with the initial state of a page. Create a missing chat, so that the page can follow its stream."""
         log = await self._read_log(self._open_chat(context))
         await log.create_if_missing()
+        await log.undo_failed_regeneration()  # Its writer may have crashed.
         history = await log.encode_history(context.query("after"), context.user)
         return MeteredResponse(context.meter, history, HTTPStatus.OK, NO_STORE, JSON_TYPE)
 
@@ -374,10 +376,11 @@ class _SendCheck:
 async def _finalize(
     log: ChatLog, response_id: str, on_finish: Callable[[TanStackFinishContext], object] | None, origin: Origin
 ) -> None:
-    """Wait until a response has ended in the store, pass it to the application, and compact the chat."""
+    """Wait until a response has ended in the store, undo a failed regeneration, call ``on_finish``, and compact."""
     await log.load_after_end(response_id)
     if response_id not in log.transcript.starts:  # The chat was deleted.
         return
+    await log.undo_failed_regeneration()
     compaction = asyncio.create_task(log.compact())
     try:
         if on_finish is not None:

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
+from uuid import uuid4
 
 from durable_streams_client.ai.chats.answer_writer import ResponseWriter, was_ended_by_other_client
 from durable_streams_client.ai.chats.chunks import Chunk, encode_chunk, encode_chunks
@@ -17,7 +18,8 @@ from durable_streams_client.ai.chats.errors import RequestError
 from durable_streams_client.ai.chats.json_incremental import parse_page
 from durable_streams_client.ai.chats.members import is_own_response
 from durable_streams_client.ai.chats.store import OPTIONAL_TIMEOUT_S, Chat
-from durable_streams_client.ai.tanstack.events import is_compaction
+from durable_streams_client.ai.tanstack.events import RESPONSE_ENDED, is_compaction, marker, start_marker
+from durable_streams_client.ai.tanstack.requests import plan_undo
 from durable_streams_client.ai.tanstack.transcript import Transcript
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -122,6 +124,28 @@ class ChatLog:
             if response_id in transcript.starts:  # An append whose outcome was unknown has been committed.
                 return previous_id
         raise RequestError("other requests keep changing the chat; try again", HTTPStatus.CONFLICT)
+
+    async def undo_failed_regeneration(self) -> None:
+        """Restore what the latest response has removed, if it is a regeneration that has failed before any output.
+
+        The update ends with the response's error, so that pages keep showing it. If the cluster rejects the update,
+        the chat stays readable, and the next load of the history tries again.
+        """
+        if not self.transcript.regenerated:
+            return
+        update_id = uuid4().hex
+
+        async def plan() -> list[Chunk]:
+            events = await self.chat.meter.compute(plan_undo, self.transcript)
+            if not events:
+                return []
+            end = {**marker(RESPONSE_ENDED, update_id), "error": self.transcript.error}
+            return [*events, start_marker(update_id), end]
+
+        with contextlib.suppress(DurableStreamError):
+            await self.commit(update_id, plan)
+        if update_id in self.transcript.starts:
+            await self.chat.set_title(self.transcript.title)
 
     async def stop(self, response_id: str) -> None:
         """Take over the lease of a response if it is in flight, and then end what its writer has left open."""

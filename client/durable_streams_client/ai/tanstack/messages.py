@@ -91,6 +91,8 @@ class MessageBuilder:
         """The messages and versions that have left the conversation, oldest first. Some may have returned since."""
         self.removed_by_id: dict[str, list[Message]] = {}
         """The entries of ``removed`` by their IDs, without consecutive duplicates."""
+        self.replacement: tuple[list[Message], list[Message]] = ([], [])
+        """The messages that the latest replacement or snapshot has replaced, and those that it has put there."""
         self._drafts: list[_Draft] = []
         self._by_id: dict[str, _Draft] = {}
         self._calls: dict[str, tuple[Message, Part]] = {}
@@ -120,6 +122,7 @@ class MessageBuilder:
 
     def _replace(self, keep: int, added: list[Message]) -> None:
         """Replace the messages after the first ``keep``, without visiting the kept ones."""
+        self.replacement = [draft.message for draft in self._drafts[keep:]], added
         new_by_id = {message["id"]: message for message in added}
         for draft in self._drafts[keep:]:
             self._unindex(draft)

@@ -86,7 +86,18 @@ def plan_update(transcript: Transcript, messages: list[Message]) -> list[Chunk]:
         return []
     if messages:
         validate_messages(messages, _is_valid_backend_message)
-    messages = [repair_surrogates(_strip(message)) for message in messages]
+    return _encode_update(transcript, stored, [repair_surrogates(_strip(message)) for message in messages])
+
+
+def plan_undo(transcript: Transcript) -> list[Chunk]:
+    """Return the events that undo the latest response, or none unless it is a regeneration that has failed early."""
+    messages = transcript.plan_restoration()
+    if messages is None:
+        return []
+    return _encode_update(transcript, transcript.build_messages(), list(map(repair_surrogates, messages)))
+
+
+def _encode_update(transcript: Transcript, stored: list[Message], messages: list[Message]) -> list[Chunk]:
     events = [_encode_replacement(transcript, stored, messages, byBackend=True)]
     if transcript.may_have_official_pages:
         events.append(encode_snapshot(messages))

@@ -11,6 +11,7 @@ from durable_streams_client.ai.chats.fields import get_object, get_objects, get_
 from durable_streams_client.ai.chats.format_version import FORMAT_VERSION
 from durable_streams_client.ai.chats.hooks import Status
 from durable_streams_client.ai.chats.json_validation import MAX_CHAT_BYTES
+from durable_streams_client.ai.chats.regeneration import append_regenerated, find_regenerated, has_output
 from durable_streams_client.ai.chats.versions import select_removed
 from durable_streams_client.ai.tanstack.compaction import select_retained
 from durable_streams_client.ai.tanstack.events import (
@@ -103,6 +104,10 @@ class Transcript:
         self._latest_start = Checkpoint(0, START, 0, "")
         self._library_start: Checkpoint | None = None
         """The start of the first response that only TanStack AI can build."""
+        self.regenerated: list[Message] = []
+        """The messages that the latest response has replaced, if it is a regeneration."""
+        self._next_regenerated: list[Message] = []
+        """The same for the next response, whose request precedes its start."""
 
     @property
     def latest_response_id(self) -> str:
@@ -146,6 +151,20 @@ class Transcript:
             messages.pop()
         return messages
 
+    @property
+    def error(self) -> str:
+        """The text with which the latest response has failed, or an empty string."""
+        return get_text(self._terminal, "message") if self._terminal.get("type") == "RUN_ERROR" else ""
+
+    def plan_restoration(self) -> list[Message] | None:
+        """Return the conversation with what a regeneration has removed, if its response has failed without output."""
+        if self.open_items.response_id or self._terminal.get("type") != "RUN_ERROR":
+            return None
+        kept = self.messages_before_answer
+        if has_output(self.builder.messages[len(kept) :], "content") or all(map(_is_empty_failure, self.regenerated)):
+            return None
+        return append_regenerated(kept, self.regenerated)
+
     def extend(self, events: Sequence[Chunk], next_offset: Offset) -> None:
         """Apply the events between ``tail`` and ``next_offset``."""
         require_supported_events(events)  # The events of a request precede the marker that has their version.
@@ -170,12 +189,16 @@ class Transcript:
             self._apply_replacement(event)
         else:
             self.builder.apply(event)
+        if not self.open_items.response_id and (is_replacement(event) or event.get("type") == "MESSAGES_SNAPSHOT"):
+            self._next_regenerated = find_regenerated(*self.builder.replacement, self.regenerated, "content")
         self.open_items.observe(event)
         if is_marker(event, RESPONSE_STARTED):
             self._latest_start = Checkpoint(len(self._events), self.tail, count, event["value"])
             self._terminal = {}
             if "requestId" in event:  # An update by the backend has no request.
                 self.answer_user = event.get("user")
+            self.regenerated = self._next_regenerated if "requestId" in event else []
+            self._next_regenerated = []
             self.request_ids.append(get_text(event, "requestId"))
             self.starts[event["value"]] = self._latest_start
         elif event.get("type") in TERMINAL_TYPES:
@@ -273,9 +296,7 @@ class Transcript:
 
     def find_error(self, checkpoint: Checkpoint) -> str:
         """Return the text with which the latest response has failed before a checkpoint, or an empty string."""
-        if checkpoint.event_count < len(self._events) or self._terminal.get("type") != "RUN_ERROR":
-            return ""
-        return get_text(self._terminal, "message")
+        return "" if checkpoint.event_count < len(self._events) else self.error
 
     def count_unchanged(self, messages: Sequence[Message], after: str) -> int:
         """Return how many leading messages a page already has, if its history is from the response ``after``."""
@@ -297,6 +318,11 @@ class Transcript:
         is_finished = self._terminal.get("type") == "RUN_FINISHED" and not self.open_items.response_id
         is_cancelled = get_object(self._terminal, "outcome").get("type") == "cancelled"
         return find_unanswered_calls(self.builder.messages) if is_finished and not is_cancelled else {}
+
+
+def _is_empty_failure(message: Message) -> bool:
+    has_failed = message["role"] == "assistant" and "error" in get_object(message, "metadata")
+    return has_failed and not has_output([message], "content")
 
 
 def iter_parts(messages: Iterable[Message], *part_types: str) -> Iterator[Chunk]:

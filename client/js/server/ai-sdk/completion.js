@@ -3,6 +3,7 @@
 // The decision depends only on the stored chat, and the commit repeats it. Concurrent and repeated calls therefore agree.
 
 /** @import { Completion } from "../ai-sdk.js" */
+/** @import { Message } from "./messages.js" */
 /** @import { Transcript } from "./transcript.js" */
 
 /** @typedef {Completion["status"] | "streaming"} AnswerStatus */
@@ -21,12 +22,29 @@ export const MAX_DIRECT_ATTEMPTS = 3;
 export function findAnswerState(transcript, questionId, user, maxAttempts) {
   const question = transcript.find(questionId);
   if (question?.role !== "user") return "missing";
-  const { messages, lastAnswer: answer } = transcript;
+  const { messages, lastAnswer: answer, restoration } = transcript;
   const index = messages.findIndex(({ id }) => id === questionId);
   if (index < 0) return "removed";
+  if (restoration?.questionId === questionId) {
+    // The backend that has undone the regeneration cannot know of a job in the application's own queue.
+    const state = findStateOf(transcript, restoration.answer, user, maxAttempts);
+    return state === "stopped" ? "removed" : state;
+  }
   if (messages.slice(index + 1).some((later) => later !== answer)) return "superseded";
-  if (!transcript.belongsTo(answer ?? question, user)) return "foreign";
-  if (!answer) return transcript.hasHadSuccessor(question) ? "removed" : "startable";
+  if (answer) return findStateOf(transcript, answer, user, maxAttempts);
+  if (!transcript.belongsTo(question, user)) return "foreign";
+  return transcript.hasHadSuccessor(question) ? "removed" : "startable";
+}
+
+/**
+ * @param {Transcript} transcript
+ * @param {Message} answer
+ * @param {string} user
+ * @param {number} maxAttempts
+ * @returns {AnswerStatus | "startable"}
+ */
+function findStateOf(transcript, answer, user, maxAttempts) {
+  if (!transcript.belongsTo(answer, user)) return "foreign";
   const status = answer.metadata.responseStatus;
   if (status === "failed") return transcript.countAttempts(answer) < maxAttempts ? "startable" : "exhausted";
   return status;

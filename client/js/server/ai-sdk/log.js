@@ -2,7 +2,7 @@
 //
 // Each record includes the result of the previous response, so a reader needs only the log, the newest response and the
 // few responses that were too large to copy. Reads enforce no size limit, so that a chat can always be opened.
-import { ignoreMissing, RequestError } from "../chats/errors.js";
+import { ignoreMissing, ignoreUnwritable, RequestError } from "../chats/errors.js";
 import { requireSupportedFormat } from "../chats/format-version.js";
 import { isSame, MAX_CHAT_BYTES } from "../chats/json.js";
 import { alignResponse } from "../chats/lifetime.js";
@@ -117,6 +117,23 @@ export class ChatLog {
     }
     const text = response ? STALE_TEXT : `cannot update chat "${this.#chat.id}": it keeps changing; try again`;
     throw new RequestError(text, 409);
+  }
+
+  /**
+   * Restore what the newest response has removed, if it is a regeneration that has failed before any output.
+   * The caller must know that no backend will continue the response. A chat that has changed meanwhile stays as is.
+   * @param {(error: unknown) => void} onError Receives a failure to wake the idle pages.
+   */
+  async undoFailedRegeneration(onError) {
+    const { transcript } = this;
+    if (!transcript.planRestoration()) return;
+    try {
+      await this.commit(() => transcript.planRestoration() ?? transcript.messages);
+      await this.#refresh();
+      await this.tidy().catch(onError);
+    } catch (error) {
+      ignoreUnwritable(error);
+    }
   }
 
   /** Update the title, and delete the streams of responses whose messages are in the log. Each commit repeats this. */

@@ -19,6 +19,7 @@ import {
 } from "../chats/json.js";
 import { ForeignAnswerError } from "../chats/members.js";
 import { resolveReferences, validateChange } from "../chats/references.js";
+import { hasOutput } from "../chats/regeneration.js";
 import { createId } from "../chats/store.js";
 import { addMissingReplies } from "../chats/turns.js";
 import {
@@ -103,7 +104,8 @@ export function applyRequest(transcript, change, responseId, clientTools, user, 
   if (hasProof) requireCurrent(change.lastResponseId === transcript.newestId);
   const shown = resolveReferences(change, transcript.messages);
   if (!shown) throw new RequestError(STALE_TEXT, 409);
-  const request = { ...change, messages: shown };
+  const earlier = shown.slice(0, -1).filter((message) => !isUndoneAnswer(transcript, message));
+  const request = { ...change, messages: [...earlier, ...shown.slice(-1)] };
   const files = new FileUrlValidator(fileOrigins, transcript.allVersions);
   let messages = request.messages.flatMap((sent) => resolve(transcript, sent, clientTools, files) ?? []);
   if (hasOnlyLastMessage(request)) messages = [...findMessagesBefore(transcript, request.messages[0].id), ...messages];
@@ -128,7 +130,26 @@ export function applyRequest(transcript, change, responseId, clientTools, user, 
   if (hasProof) requireListedRemovals(transcript.messages, [...messages, answer], change.removedIds);
   requireCapacity(messages, transcript.allVersions);
   validateChatValueCount(transcript.countValuesWith([...messages, answer]));
-  return [...messages, { ...answer, metadata: { ...answer.metadata, responseId, responseStatus: "streaming" } }];
+  return [...messages, startStreaming(answer, responseId)];
+}
+
+/**
+ * @param {Message} answer
+ * @param {string} responseId
+ * @returns {Message}
+ */
+function startStreaming(answer, responseId) {
+  return { ...answer, metadata: { ...answer.metadata, responseId, responseStatus: "streaming" } };
+}
+
+/**
+ * Return whether the backend has removed an answer without output. A plain page keeps sending it.
+ * @param {Transcript} transcript
+ * @param {Message} sent
+ */
+function isUndoneAnswer(transcript, sent) {
+  const stored = transcript.find(sent.id);
+  return stored?.role === "assistant" && transcript.isRevoked(sent) && !hasOutput([stored], "text");
 }
 
 /**
@@ -407,12 +428,18 @@ export function appendQuestion(transcript, question) {
 }
 
 /**
- * Return the messages with which the backend answers the last question, or continues the last answer.
+ * Return the messages with which the backend starts or continues a question's `startable` answer.
  * @param {Transcript} transcript
+ * @param {string} questionId
  * @param {string} responseId
  * @param {string} user
  */
-export function applyAttempt(transcript, responseId, user) {
+export function applyAttempt(transcript, questionId, responseId, user) {
+  const { restoration } = transcript;
+  if (restoration?.questionId === questionId) {
+    const [question] = transcript.findVersions(questionId);
+    return [...findMessagesBefore(transcript, questionId), question, startStreaming(restoration.answer, responseId)];
+  }
   // A page that shows the whole chat would send this request.
   const request = { messages: transcript.messages, lastResponseId: transcript.newestId, trigger: "submit-message" };
   return applyRequest(transcript, request, responseId, [], user);

@@ -4,6 +4,7 @@ import { FORMAT_VERSION } from "../chats/format-version.js";
 import { countValues } from "../chats/input.js";
 import { createMatcher, isSame } from "../chats/json.js";
 import { isOwnResponse } from "../chats/members.js";
+import { appendRegenerated, findRegenerated, hasOutput } from "../chats/regeneration.js";
 import { selectRemoved } from "../chats/versions.js";
 import { encodeUtf8 } from "../encoding.js";
 
@@ -76,6 +77,10 @@ export class Transcript {
   retainedIds = [];
   /** @type {Map<string, Chunk>} The terminal chunk of each compacted response, by ID. */
   compacted = new Map();
+  /** @type {Message[]} The messages that the last answer has replaced, if it is a regeneration. */
+  #regenerated = [];
+  /** @type {{questionId: string, answer: Message} | undefined} The regeneration that the newest record has undone. */
+  restoration;
 
   /** The ID of the newest response or update, or an empty string. */
   get newestId() {
@@ -133,6 +138,16 @@ export class Transcript {
    */
   hasHadSuccessor(message) {
     return this.#idsWithSuccessor.has(message.id);
+  }
+
+  /** Return the conversation with what a regeneration has removed, if its answer has failed without output. */
+  planRestoration() {
+    const answer = this.lastAnswer;
+    if (!answer || this.#regenerated.every(isEmptyFailure)) return undefined;
+    // The only update that keeps `#regenerated` is the stop of a failed answer.
+    const hasFailed = !this.result || answer.metadata.responseStatus === "failed";
+    if (!hasFailed || hasOutput([answer], "text")) return undefined;
+    return appendRegenerated(this.messages.slice(0, -1), this.#regenerated);
   }
 
   /**
@@ -263,6 +278,7 @@ export class Transcript {
     for (const message of record.messages) this.#store(message);
     for (const id of record.ids) this.#conversation.push(/** @type {Message} */ (this.#logged.get(id)));
     this.#trackRemovals(old, record);
+    this.#trackRegeneration(old, record);
     const last = this.#conversation.at(-1);
     if (last && record.user !== undefined) this.#users.set(last.id, record.user);
     if (last && record.isAttempt) this.#attemptCounts.set(last.id, this.countAttempts(last) + 1);
@@ -274,6 +290,30 @@ export class Transcript {
     this.retainedIds = record.retained;
     this.responseIds.push(record.responseId);
     this.#changes.push({ keep: record.keep, oldIds: old.map(({ id }) => id) });
+  }
+
+  /**
+   * @param {Message[]} oldMessages
+   * @param {LogRecord} record
+   */
+  #trackRegeneration(oldMessages, { keep, ids, isUpdate }) {
+    const added = this.#conversation.slice(keep);
+    this.restoration = undefined;
+    if (oldMessages.length === 1 && added.length === 1 && oldMessages[0].id === added[0].id) {
+      const isContinuationOrStop = !isUpdate || hasSameResponse(oldMessages[0], added[0]);
+      if (!isContinuationOrStop) this.#regenerated = [];
+    } else if (isUpdate) {
+      const replacesEmptyAnswer = oldMessages.length === 1 && !hasOutput(oldMessages, "text");
+      if (replacesEmptyAnswer && added.length > 0 && added.at(-1) === this.#regenerated.at(-1)) {
+        this.restoration = { questionId: this.#conversation[keep - 1]?.id, answer: oldMessages[0] };
+      }
+      this.#regenerated = [];
+    } else if (oldMessages.every(({ id }) => id !== ids.at(-1))) {
+      this.#regenerated = findRegenerated(oldMessages, added.slice(0, -1), this.#regenerated, "text");
+    } else {
+      // A continuation has also changed another message.
+      this.#regenerated = [];
+    }
   }
 
   /** @param {Message} extendedMessage */
@@ -310,6 +350,15 @@ export class Transcript {
       if (isUpdate) this.#revokedCounts.set(old.id, versions.size);
     }
   }
+}
+
+/**
+ * Return whether a stored message is an answer that has failed before any output.
+ * @param {Message} message
+ */
+export function isEmptyFailure(message) {
+  const hasFailed = message.role === "assistant" && message.metadata?.responseStatus === "failed";
+  return hasFailed && !hasOutput([message], "text");
 }
 
 /**

@@ -62,6 +62,15 @@ export function ignoreMissing(error) {
 }
 
 /**
+ * Throw the error of a write again, unless it means that the chat is full or deleted.
+ * @param {unknown} error
+ */
+export function ignoreUnwritable(error) {
+  if (!(error instanceof ClusterError)) throw error;
+  if (error.status !== 413 && !["quota_exceeded", "offset_gone"].includes(error.code)) ignoreMissing(error);
+}
+
+/**
  * Return the response for an error. Throw the error again if it is a fault of the backend, such as a wrong key.
  * @param {unknown} error
  * @param {(error: unknown) => void} onError Receives the cause of an outage.

@@ -18,14 +18,12 @@ const TOOL_TYPE = /^(tool-|dynamic-tool)/;
  * @returns {T[]}
  */
 export function addMissingReplies(messages, textField) {
-  /** @param {Part} part */
-  const isContent = (part) => (part.type === "text" ? Boolean(part[textField]) : !ANNOTATION_TYPE.test(part.type));
   /** @type {Message[]} */
   const prompt = [];
   let needsReply = false;
   for (const message of messages) {
     // `protectChatRun` also accepts a question that has `content` instead of parts.
-    const lastContent = message.parts?.filter(isContent).at(-1);
+    const lastContent = message.parts?.filter((part) => isContent(part, textField)).at(-1);
     if (lastContent && message.role === "user") {
       if (needsReply) {
         const previous = /** @type {Message} */ (prompt.pop());
@@ -38,6 +36,15 @@ export function addMissingReplies(messages, textField) {
     prompt.push(message);
   }
   return /** @type {T[]} */ (prompt);
+}
+
+/**
+ * Return whether a part is neither empty text nor an annotation, such as reasoning or a source.
+ * @param {Part} part
+ * @param {"text" | "content"} textField
+ */
+export function isContent(part, textField) {
+  return part.type === "text" ? Boolean(part[textField]) : !ANNOTATION_TYPE.test(part.type);
 }
 
 /**

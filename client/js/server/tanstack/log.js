@@ -1,10 +1,11 @@
 // The stream of a TanStack AI chat. A request is stored with the start of its response in one conditional append, so
 // requests are serialized across processes. Each response has a producer, whose ID is the response ID.
 import { hasEnded } from "../answer-writer.js";
-import { ignoreMissing, isMissing, RequestError } from "../chats/errors.js";
+import { ignoreMissing, ignoreUnwritable, isMissing, RequestError } from "../chats/errors.js";
 import { FORMAT_VERSION } from "../chats/format-version.js";
 import { MAX_CHAT_BYTES } from "../chats/json.js";
 import { isOwnResponse } from "../chats/members.js";
+import { createId } from "../chats/store.js";
 import { ClusterError, readIdentityHeaders } from "../cluster.js";
 import { encodeUtf8 } from "../encoding.js";
 import { LeaseKeeper } from "../lease-keeper.js";
@@ -19,6 +20,7 @@ import {
   requireSupportedEvents,
   STOPPED,
 } from "./events.js";
+import { planUndo } from "./requests.js";
 import { Transcript } from "./transcript.js";
 
 /** @import { ChatBackend } from "../chats/backend.js" */
@@ -238,6 +240,25 @@ export class ChatLog {
       const events = plan();
       return events.length > 0 ? [...events, this.#startEvent(updateId), customEvent(RESPONSE_ENDED, updateId)] : [];
     });
+  }
+
+  /**
+   * Restore what the latest response has removed, if it is a regeneration that has failed before any output.
+   * The update ends with the response's error, so that pages keep showing it. If the cluster rejects the update, the
+   * chat stays readable, and the next load of the history tries again.
+   */
+  async undoFailedRegeneration() {
+    const { transcript } = this;
+    const updateId = createId();
+    await this.#commit(updateId, async () => {
+      const events = planUndo(transcript);
+      if (events.length === 0) return [];
+      const end = { ...customEvent(RESPONSE_ENDED, updateId), error: transcript.error };
+      return [...events, this.#startEvent(updateId), end];
+    })
+      .catch(ignoreUnwritable)
+      .catch(this.#backend.onError);
+    if (transcript.starts.has(updateId)) await this.updateTitle().catch(this.#backend.onError);
   }
 
   /** Store the title, which also wakes the idle polls. Call this after each change. */

@@ -178,7 +178,24 @@ export function planUpdate(transcript, updated) {
   if (updated.length > 0) validateMessages(updated, (message) => isMessage(message) && hasValidParts(message));
   const versions = transcript.versions;
   const messages = updated.map((message) => toVersion(message, versions));
-  if (isSame(messages, transcript.messages)) return [];
+  return isSame(messages, transcript.messages) ? [] : encodeUpdate(transcript, messages);
+}
+
+/**
+ * Return the events that undo the latest response, or none unless it is a regeneration that has failed early.
+ * @param {Transcript} transcript
+ */
+export function planUndo(transcript) {
+  const messages = transcript.planRestoration();
+  return messages ? encodeUpdate(transcript, messages) : [];
+}
+
+/**
+ * @param {Transcript} transcript
+ * @param {Message[]} messages
+ * @returns {Event[]}
+ */
+function encodeUpdate(transcript, messages) {
   return [encodeReplacement(transcript, messages, { byBackend: true }), ...encodeInterruptions(messages, new Map())];
 }
 

@@ -2,6 +2,7 @@
 import { restoreInboundChunk, StreamProcessor } from "@tanstack/ai/client";
 import { TERMINAL_TYPES } from "../../tanstack/events.js";
 import { isSame } from "../chats/json.js";
+import { appendRegenerated, findRegenerated, hasOutput } from "../chats/regeneration.js";
 import { selectRemoved } from "../chats/versions.js";
 import { mergeDeltas } from "../chunk-batch.js";
 import { createThrottledWarn } from "../warnings.js";
@@ -77,6 +78,10 @@ export class Transcript {
   hasSnapshot = false;
   /** The number of JSON values that count against the chat's limit. */
   valueCount = 0;
+  /** @type {Message[]} The messages that the latest response has replaced, if it is a regeneration. */
+  regenerated = [];
+  /** @type {Message[]} The same for the next response, whose request precedes its start. */
+  #nextRegenerated = [];
   /** @type {Event | undefined} The latest end of a run in the latest response. */
   #terminal;
   /** @type {Link | undefined} The messages before those of the processor, which copies its whole list for each event. */
@@ -144,6 +149,15 @@ export class Transcript {
     return this.#terminal?.type === "RUN_ERROR" ? this.#terminal.message : undefined;
   }
 
+  /** Return the conversation with what a regeneration has removed, if its response has failed without output. */
+  planRestoration() {
+    if (this.activeId || this.#status !== "failed") return undefined;
+    const answerStart = findAnswerStart(this.messages);
+    if (hasOutput(this.messages.slice(answerStart), "content")) return undefined;
+    if (this.regenerated.every(isEmptyFailure)) return undefined;
+    return appendRegenerated(this.messages.slice(0, answerStart), this.regenerated);
+  }
+
   /**
    * Return the number of leading messages that a page already has, if its history is from the response `after`.
    * @param {Message[]} messages
@@ -197,6 +211,8 @@ export class Transcript {
       });
       // An update by the backend has no request.
       if ("requestId" in event) this.answerUser = event.user;
+      this.regenerated = "requestId" in event ? this.#nextRegenerated : [];
+      this.#nextRegenerated = [];
       this.latestId = event.value;
       this.activeId = event.value;
       this.openRuns = new OpenRuns();
@@ -236,6 +252,7 @@ export class Transcript {
     for (const message of old) {
       if (!isSame(message, current.get(message.id))) this.#trackRemoval(message);
     }
+    if (!this.activeId) this.#nextRegenerated = findRegenerated(old, messages, this.regenerated, "content");
     this.hasSnapshot = true;
     const answers = messages.slice(findAnswerStart(messages)).filter(({ role }) => role === "assistant");
     this.openRuns.messageId = answers.at(-1)?.id;
@@ -254,6 +271,7 @@ export class Transcript {
     const current = indexById(added);
     const removed = old.filter((message) => current.get(message.id) !== message);
     for (const message of removed) this.#trackRemoval(message);
+    this.#nextRegenerated = findRegenerated(old, added, this.regenerated, "content");
     // If a model reuses an ID, a call in an earlier turn would stay approved, and would approve each later call.
     this.#loadLastTurn(this.#append(kept, added));
     for (const [id, isApproved] of approvals) {
@@ -389,6 +407,12 @@ function* moveEndsAfterRuns(events) {
 /** @param {Message} message */
 export function isActivity({ role }) {
   return role === "activity";
+}
+
+/** @param {Message} message */
+function isEmptyFailure(message) {
+  const hasFailed = message.role === "assistant" && message.metadata?.error !== undefined;
+  return hasFailed && !hasOutput([message], "content");
 }
 
 /** @param {Message[]} messages */
