@@ -125,6 +125,20 @@ export class Conversation {
   }
 
   /**
+   * Return the regeneration that a history undoes: known messages follow its question again, in place of its answer.
+   * Call this before `merge`.
+   * @param {History} history
+   * @returns {{questionId: string, restoredId: string} | undefined}
+   */
+  findUndoneRegeneration({ keep, messages, removedIds }) {
+    if (!this.answer || !removedIds.includes(this.answer.id)) return undefined;
+    const questionId = this.#base.at(-2)?.id ?? "";
+    const ids = [...this.#stored.slice(0, keep), ...messages].map(({ id }) => id);
+    const restoredId = ids.pop() ?? "";
+    return ids.includes(questionId) && this.hasStored(restoredId) ? { questionId, restoredId } : undefined;
+  }
+
+  /**
    * Record that the backend has stored a request. Return the page's messages with the request's answer.
    * @param {UIMessage[]} sent
    * @param {UIMessage} answer

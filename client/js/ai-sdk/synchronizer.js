@@ -422,9 +422,11 @@ export class Synchronizer {
     const request = this.#request;
     const isWithdrawn = request !== undefined && this.#isWithdrawn(request);
     if (!wasCurrent) this.#queue.recordChange({ isUnreportedDeletion: wasDeleted && (!request || isWithdrawn) });
+    const undone = request ? undefined : this.#findUndoneFailure(history);
     const { messages, hasChanged, validity } = conversation.merge(history, this.#page);
     this.#chat.messages = messages;
     if (hasChanged) this.#reviewFailure(validity);
+    this.#failure ??= undone;
     // Another member has taken over deliberately, and the user's Stop was not meant for that response.
     if (!request && wasOwn && conversation.foreignAnswer) this.#stop.clear();
     if (!request) this.#finishLoad(history);
@@ -434,6 +436,20 @@ export class Synchronizer {
     else this.#revalidate(request, validity);
     if (!request && this.#backgroundState !== "resuming") this.#reviewUnsent().catch(this.#callbacks.showError);
     this.#connection.report("connected");
+  }
+
+  /**
+   * Return the failure of the last answer, if the page shows its error and the backend has undone its regeneration.
+   * The stored chat then no longer has that error.
+   * @param {History} history
+   * @returns {Failure | undefined}
+   */
+  #findUndoneFailure(history) {
+    const { error } = this.#chat;
+    const isReported = metadataOf(this.#conversation.answer).responseId === this.#reportedId;
+    if (!error || !isReported || this.#isStopped) return undefined;
+    const regeneration = this.#conversation.findUndoneRegeneration(history);
+    return regeneration && { error, regeneration };
   }
 
   /** Show the hidden questions with their error, or send a decision that a question's wait has held back. */

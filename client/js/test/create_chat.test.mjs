@@ -242,6 +242,40 @@ async function openPage(messages, options) {
   return page;
 }
 
+/** Return a page whose regeneration of the first answer has failed in the model, and the earlier messages. */
+async function openAfterModelFailure() {
+  const second = { id: "b", role: "assistant", parts: [], metadata: { responseId: "r0", responseStatus: "finished" } };
+  const messages = [...turn("finished", [{ type: "text", text: "old" }]), question("two"), second];
+  const page = await openPage(messages);
+  page.chat.regenerate({ messageId: "a" });
+  const { body, writer } = await page.beginAnswer("r2");
+  writer.write(toEvent({ type: "message-metadata", messageMetadata: { responseStatus: "failed" } }));
+  writer.write(toEvent({ type: "error", errorText: "overloaded" }));
+  writer.close();
+  const load = (stored) => {
+    const history = { ...EMPTY_HISTORY, messages: stored, removedIds: [body.answerId], responseId: "r3" };
+    return page.respond("/api/chat/c?after=.0", Response.json(history));
+  };
+  return { page, messages, load };
+}
+
+for (const retry of ["regenerate", "sendMessage"]) {
+  test(`keeps the error of a regeneration that the backend has undone, and ${retry}() repeats it`, async () => {
+    const { page, messages, load } = await openAfterModelFailure();
+    await load(messages);
+    assert.deepEqual([page.chat.messages, page.chat.error?.message], [messages, "overloaded"]);
+    page.chat[retry]();
+    const { body } = await page.beginAnswer("r4");
+    assert.deepEqual([body.previousMessageId, body.removedIds, body.lastResponseId], ["one", ["a", "two", "b"], "r3"]);
+  });
+}
+
+test("clears the error of a regeneration whose answer another page has replaced", async () => {
+  const { page, messages, load } = await openAfterModelFailure();
+  await load([messages[0], { ...messages[1], id: "new" }]);
+  assert.equal(page.chat.error, undefined);
+});
+
 function setMetadata(chat, index, metadata) {
   chat.messages = chat.messages.with(index, { ...chat.messages[index], metadata });
 }

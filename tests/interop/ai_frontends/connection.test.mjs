@@ -108,6 +108,30 @@ for (const moment of ["during", "after"]) {
   });
 }
 
+for (const count of [3, 1]) {
+  test(`all pages show the stored turns and the error if the model fails to regenerate message ${count}`, async (t) => {
+    let isOverloaded = false;
+    const app = new Application(t, {
+      generate: (context) => (isOverloaded ? Promise.reject(new Error("overloaded")) : generate(context)),
+      onError() {},
+    });
+    const texts = await app.seed(2);
+    const pages = [await app.open(), await app.open()];
+    isOverloaded = true;
+    await reloadWith(pages[0], pages[0].getMessages().slice(0, count));
+    pages.push(await app.open());
+    await eventually(() => {
+      for (const page of pages) {
+        assert.deepEqual([textOf(page.getMessages()), page.currentError()?.message], [texts, FAILURE]);
+      }
+    });
+    isOverloaded = false;
+    await pages[0].sendMessage("text");
+    await waitForText(pages, [...texts, "text", "An answer"]);
+    for (const page of pages) assert.equal(page.currentError(), undefined);
+  });
+}
+
 test("an edit after a failed regeneration replaces its question", async (t) => {
   const app = new Application(t);
   const texts = await app.seed(2);
