@@ -642,8 +642,9 @@ class Stream(_blocking.Stream):
         Raises:
             MetadataVersionMismatchError: ``if_match`` is outdated.
             StreamNotFoundError: The stream does not exist.
-            BadRequestError: The lifetime is invalid, or the server is too old.
-            UnavailableError: The cluster is unreachable, or below feature level 2.
+            BadRequestError: The lifetime is invalid (such as 0, or over a minute ago), or the server is too old.
+            UpgradeIncompleteError: The cluster is below feature level 2.
+            UnavailableError: The cluster is unreachable.
             OutcomeUnknownError: Call ``head`` to find out.
         """
         return self.loop.run(

@@ -245,7 +245,7 @@ async def _copy(
         if not await _has_expired(source, info):
             raise
     with contextlib.suppress(errors.StreamNotFoundError):
-        if outlives(await target.head(), info):
+        if expires_after(await target.head(), info):
             raise ValueError(
                 "the source has expired, and its longer-lived copy may be incomplete; remove the path from the list"
             )

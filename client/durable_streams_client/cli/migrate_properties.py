@@ -21,7 +21,7 @@ async def copy_properties(target: Stream, source: HeadResult, *, force: bool) ->
         return True
     copy = await target.head()
     has_additional_keys = bool(copy.metadata.keys() - source.metadata.keys())
-    if not force and (has_additional_keys or outlives(copy, source)):
+    if not force and (has_additional_keys or expires_after(copy, source)):
         return False
     metadata = source.metadata_json.encode()
     try:
@@ -42,8 +42,8 @@ async def copy_properties(target: Stream, source: HeadResult, *, force: bool) ->
     return True
 
 
-def outlives(stream: HeadResult, other: HeadResult) -> bool:
-    """Return whether ``stream`` expires after ``other``, if both are renewed now and then stay idle."""
+def expires_after(stream: HeadResult, other: HeadResult) -> bool:
+    """Return whether ``stream`` expires after ``other``, if both stay idle after a renewal."""
     now_ms = datetime.now(UTC).timestamp() * 1000
     return _compute_deadline_ms(stream, now_ms) > _compute_deadline_ms(other, now_ms)
 

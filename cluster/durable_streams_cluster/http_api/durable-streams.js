@@ -230,14 +230,20 @@ function toStream(content) {
 }
 
 // client/js/connection/sse.js
+var LINE_END = /\r\n|\r|\n/;
 function createEventParser() {
   const decoder = new TextDecoder();
   let partialLine = "";
+  let endsWithCr = false;
   let event = "";
   let label = "";
   let dataLines = [];
   return function* parse(chunk) {
-    const lines = decoder.decode(chunk, { stream: true }).split("\n");
+    const text = decoder.decode(chunk, { stream: true });
+    if (text === "") return;
+    const lines = text.split(LINE_END);
+    if (endsWithCr && text.startsWith("\n")) lines.shift();
+    endsWithCr = text.endsWith("\r");
     lines[0] = partialLine + lines[0];
     partialLine = lines.pop() ?? "";
     for (const line of lines) {

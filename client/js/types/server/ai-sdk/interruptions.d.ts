@@ -37,6 +37,8 @@ export declare function repairUIMessages<T extends {
 }>(messages: T[]): T[];
 /**
  * Return the messages without the unfinished state of interrupted answers, and without those that have no content.
+ *
+ * A marker follows the calls of each step that has lost provider state. `addContinuationRequests` removes it.
  * @template {{role: string, parts: object[]}} T
  * @param {T[]} messages
  * @returns {T[]}
@@ -48,8 +50,8 @@ export declare function repairMessages<T extends {
 /**
  * Add a user message wherever the model continues, or has continued, its own interrupted output.
  *
- * Some providers reject a prompt that ends with the assistant's output. Later prompts must repeat the added message,
- * because Anthropic rejects any change before a signed thinking block.
+ * Some providers reject a prompt that ends with the assistant's output, or with a call that has lost its reasoning.
+ * Later prompts must repeat the added message, because Anthropic rejects any change before a signed thinking block.
  * @param {Message[]} messages
  * @returns {Message[]}
  */

@@ -30,6 +30,11 @@ export declare function isMissing(error: unknown): boolean;
  */
 export declare function ignoreMissing(error: unknown): undefined;
 /**
+ * Throw the error of a write again, unless it means that the chat is full or deleted.
+ * @param {unknown} error
+ */
+export declare function ignoreUnwritable(error: unknown): void;
+/**
  * Return the response for an error. Throw the error again if it is a fault of the backend, such as a wrong key.
  * @param {unknown} error
  * @param {(error: unknown) => void} onError Receives the cause of an outage.
