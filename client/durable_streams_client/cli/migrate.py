@@ -24,7 +24,7 @@ from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.cli import common, migrate_yjs, path_types
 from durable_streams_client.cli.import_export import encode_page
 from durable_streams_client.cli.input_file import read_input_text
-from durable_streams_client.cli.migrate_properties import copy_properties, is_past_expiry_time, outlives
+from durable_streams_client.cli.migrate_properties import copy_properties, expires_after, is_past_expiry_time
 from durable_streams_client.cli.output import ProgressBar, print_lines, printable
 from durable_streams_client.cli.output_file import STANDARD_STREAM
 from durable_streams_client.cli.parser import CommandParser
