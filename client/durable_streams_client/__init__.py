@@ -109,7 +109,9 @@ from durable_streams_client.types import (
     StreamData,
     StreamDeleted,
     StreamFailed,
+    SubscriptionDetails,
     SubscriptionInfo,
+    WorkerInfo,
     WriterLease,
 )
 
@@ -189,6 +191,7 @@ __all__ = [
     "StreamFullError",
     "StreamNotFoundError",
     "Subscription",
+    "SubscriptionDetails",
     "SubscriptionError",
     "SubscriptionExistsError",
     "SubscriptionInfo",
@@ -205,6 +208,7 @@ __all__ = [
     "WorkItem",
     "WorkLostError",
     "Worker",
+    "WorkerInfo",
     "WriterLease",
     "tenant_prefix",
 ]

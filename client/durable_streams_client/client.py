@@ -150,7 +150,7 @@ class Client:
         """Create a worker that processes the pending data of one or more subscriptions.
 
         Args:
-            wake_stream: Serve all subscriptions that use this wake stream. Each is leased to one worker at a time.
+            wake_stream: Serve all subscriptions that use this wake stream.
             subscription: Serve only this subscription. ``wake_stream`` may then be omitted.
             name: The display name of the lease holder. Defaults to a unique name.
             retry: How to retry a failing message. Defaults to ``RetryPolicy()``.

@@ -493,6 +493,8 @@ def decode_subscription_error(
         return ClaimedError(message, str(holder or ""))
     if code in _REJECTIONS:
         return _REJECTIONS[code](message)
+    if code == "CONFLICT":
+        default.retryable = True
     if isinstance(default, BadRequestError):
         default.code = code.lower()
     return default

@@ -49,6 +49,7 @@ from durable_streams_client.types import (
     PendingStream,
     PrefixEvent,
     PrefixUsage,
+    SubscriptionDetails,
     SubscriptionInfo,
     Token,
     WriterLease,
@@ -167,7 +168,7 @@ class Client(_blocking.Client):
         """Create a worker that processes the pending data of one or more subscriptions.
 
         Args:
-            wake_stream: Serve all subscriptions that use this wake stream. Each is leased to one worker at a time.
+            wake_stream: Serve all subscriptions that use this wake stream.
             subscription: Serve only this subscription. ``wake_stream`` may then be omitted.
             name: The display name of the lease holder. Defaults to a unique name.
             retry: How to retry a failing message. Defaults to ``RetryPolicy()``.
@@ -1361,10 +1362,11 @@ class Subscription(_blocking.Subscription):
         streams: Sequence[str] = (),
         webhook: str | None = None,
         wake_stream: str | None = None,
+        shared: bool = False,
         lease_s: float = 30.0,
         description: str | None = None,
         timeout_s: float | None = None,
-    ) -> SubscriptionInfo:
+    ) -> SubscriptionDetails:
         """Create the subscription, or confirm that an identical one exists (PROTOCOL 6.2).
 
         Data that the streams already hold counts as acknowledged. If the owner or an admin repeats the call for a
@@ -1376,6 +1378,8 @@ class Subscription(_blocking.Subscription):
             webhook: The URL to notify of new data. If None, workers claim the work; see ``worker``.
             wake_stream: The stream that notifies those workers. It is created if necessary, provided that the token
                 allows it. Several subscriptions may share one. Defaults to ``wakes/NAME``.
+            shared: Let several workers hold different streams at once. Each stream stays in order, in one worker at a
+                time. False also confirms a shared subscription. For an existing one, use ``share``.
             lease_s: How long a lease lasts without a heartbeat, from 1 to 600 seconds.
             description: Free text.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
@@ -1387,6 +1391,7 @@ class Subscription(_blocking.Subscription):
             SubscriptionExistsError: A subscription with this name has a different configuration.
             SubscriptionSuspendedError: The subscription is suspended, and the caller may not resume it.
             BadRequestError: An argument is invalid, or the server's ``webhooks.allow`` does not permit the URL.
+            UpgradeIncompleteError: ``shared`` is set, and the cluster is below feature level 3.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         return self.loop.run(
@@ -1395,26 +1400,43 @@ class Subscription(_blocking.Subscription):
                 streams=streams,
                 webhook=webhook,
                 wake_stream=wake_stream,
+                shared=shared,
                 lease_s=lease_s,
                 description=description,
                 timeout_s=timeout_s,
             )
         )
 
-    def read(self, *, timeout_s: float | None = None) -> SubscriptionInfo:
+    def read(self, *, timeout_s: float | None = None) -> SubscriptionDetails:
         """Fetch the subscription (PROTOCOL 6.3).
 
         Args:
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:
-            The configuration, the current state and the linked streams.
+            The configuration, the current state, the linked streams and the workers.
 
         Raises:
             SubscriptionNotFoundError: The subscription does not exist.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         return self.loop.run(self.inner.read(timeout_s=timeout_s))
+
+    def share(self, *, timeout_s: float | None = None) -> None:
+        """Let several workers hold different streams at once. This keeps all cursors, and cannot be undone.
+
+        It takes effect when the current lease has ended. ``claim`` and older workers then fail, so upgrade them first.
+
+        Args:
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            BadRequestError: The subscription uses a webhook.
+            SubscriptionNotFoundError: The subscription does not exist.
+            UpgradeIncompleteError: The cluster is below feature level 3.
+            UnavailableError, OutcomeUnknownError: The cluster was unreachable or had no leader. Repeat the call.
+        """
+        self.loop.run(self.inner.share(timeout_s=timeout_s))
 
     def delete(self, *, timeout_s: float | None = None) -> None:
         """Delete the subscription if it exists. Its wake stream is kept.
@@ -1502,6 +1524,7 @@ class Subscription(_blocking.Subscription):
         Raises:
             NoWorkError: No stream has unacknowledged data.
             ClaimedError: Another worker holds the lease.
+            BadRequestError: The subscription is shared, or uses a webhook.
             SubscriptionSuspendedError: The subscription's credential was revoked.
             SubscriptionNotFoundError: The subscription does not exist.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
@@ -1600,6 +1623,18 @@ class Worker(_blocking.Worker):
     def name(self) -> str:
         """The name that other workers see as the lease holder."""
         return self.inner.name
+
+    def drain(self, timeout_s: float) -> None:
+        """Take no further work, let the attempts in progress finish, and return their streams.
+
+        ``run`` then returns, and an iteration ends after its current item. In the blocking API, this method does not
+        wait, so a signal handler may call it.
+
+        Args:
+            timeout_s: The number of seconds after which ``run`` cancels its handlers. That counts no failure, and
+                their messages go first in the next worker. The body of a loop is never cancelled.
+        """
+        self._drain(timeout_s)
 
     def fail(self, error: Exception) -> None:
         """Report that the current item of the iteration has failed, so that it is retried or dead-lettered.

@@ -13,7 +13,7 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.egress.errors import UpstreamError
 from durable_streams_cluster.features.subscriptions.authorization import delegate
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
-from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX
+from durable_streams_cluster.features.subscriptions.indexed import LOG_PREFIX
 from durable_streams_cluster.features.subscriptions.routes import Operation, RoutedRequest, RouteMatch
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import parse

@@ -259,5 +259,8 @@ class Worker(Wrapper[worker.Worker]):
     worker crashes, its item is repeated when its lease expires. Delivery is therefore at least once.
     """
 
+    def _drain(self, timeout_s: float) -> None:
+        self.loop.submit(self.inner.drain(timeout_s))
+
     def __iter__(self) -> Iterator[attempts.WorkItem]:
         return self.loop.iterate(self.inner)

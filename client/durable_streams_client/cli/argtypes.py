@@ -76,6 +76,15 @@ def seconds(text: str) -> float:
     raise argparse.ArgumentTypeError(f"{text!r} is not a valid duration (examples: 500ms, 30s, 2m, 12h, 7d)")
 
 
+def seconds_or_zero(text: str) -> float:
+    """Parse a duration into seconds. It may be 0."""
+    if text == "0":
+        return 0.0
+    with contextlib.suppress(ValueError):
+        return parse_seconds(text)
+    return seconds(text)
+
+
 def size(text: str) -> int:
     """Parse a positive size into bytes."""
     with contextlib.suppress(ValueError):

@@ -7,6 +7,7 @@ import dataclasses
 import json
 import os
 import shutil
+import signal
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -19,17 +20,25 @@ from durable_streams_client.cli.stream_output import format_page_text
 from durable_streams_client.client import Client
 from durable_streams_client.processes.runner import ProcessRunner
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
-from durable_streams_client.types import MAX_LISTED_STREAMS, Backlog, LinkedStream, SubscriptionInfo
+from durable_streams_client.subscriptions.worker import Worker
+from durable_streams_client.types import (
+    MAX_LISTED_STREAMS,
+    Backlog,
+    LinkedStream,
+    SubscriptionDetails,
+    SubscriptionInfo,
+)
 from durable_streams_common.signals import termination_signals
 
 _DESCRIPTION = """\
 Manage subscriptions. A subscription tracks the processed offset of many streams. When there is new data, it wakes a
-webhook or one of any number of workers. Only one worker holds a subscription's lease at a time.
+webhook or one of any number of workers. Only one worker holds a subscription at a time, unless it is shared.
 """
 _EPILOG = f"""\
 examples:
   durable-streams sub create agents 'chats/*'                    # workers claim its work
   durable-streams sub work agents -- ./answer.sh                 # one worker; others stand by
+  durable-streams sub create jobs 'queue/*/*' --shared           # workers hold different streams at once
   durable-streams sub create mails 'orders/**' --webhook https://example.com/hooks
   durable-streams sub list
   durable-streams sub show agents -o json
@@ -45,11 +54,11 @@ The environment of COMMAND has DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTIO
 DURABLE_STREAMS_ATTEMPT and DURABLE_STREAMS_MAX_ATTEMPTS. Attempts count from 1, and can exceed the maximum after a
 crash.
 
-SIGINT, SIGTERM and SIGHUP are forwarded to the processes of COMMAND. They get SIGTERM if the lease is lost, if the
-attempt times out, or if they outlive COMMAND by 2 seconds. SIGKILL follows after --grace, at a second Ctrl-C, or at
-once if the worker is killed. On Linux, Ctrl-Z suspends them. COMMAND has no controlling terminal. On macOS, only the
-process group of COMMAND is signalled, and background processes can outlive it until the worker stops. On Windows, the
-worker ends only COMMAND itself.
+SIGINT and SIGHUP are forwarded to the processes of COMMAND at once, and SIGTERM after --drain. They also get SIGTERM if
+the lease is lost, if the attempt times out, or if they outlive COMMAND by 2 seconds. SIGKILL follows after --grace, at
+a second Ctrl-C, or at once if the worker is killed. On Linux, Ctrl-Z suspends them. COMMAND has no controlling
+terminal. On macOS, only the process group of COMMAND is signalled, and background processes can outlive it until the
+worker stops. On Windows, the worker ends only COMMAND itself.
 """
 
 
@@ -86,12 +95,14 @@ def _configure(parser: CommandParser) -> None:
     delivery = create.add_mutually_exclusive_group()
     delivery.add_argument("--webhook", metavar="URL", help="send wakes to this URL (default: workers claim them)")
     delivery.add_argument("--wake-stream", metavar="PATH", help="stream that notifies workers (default wakes/ID)")
+    create.add_argument("--shared", action="store_true", help="let several workers hold different streams at once")
     create.add_argument(
         "--lease", metavar="TIME", type=argtypes.seconds, default=30.0, help="a worker's lease duration (default 30s)"
     )
     create.add_argument("--description", metavar="TEXT", help="free-form description")
     add_action("list", "list all subscriptions, the largest backlog first", _list)
     add_action("show", "show a subscription and its streams, the largest backlog first", _show)
+    add_action("share", "let several workers hold different streams of an existing subscription", _share)
     add_action("delete", "delete a subscription", _delete)
     link = add_action("link", "add streams to a subscription", _link)
     unlink = add_action("unlink", "remove streams from a subscription", _unlink)
@@ -110,6 +121,7 @@ def _configure(parser: CommandParser) -> None:
         ("--max-attempts", "N", argtypes.positive_int, retry.max_attempts, "attempts per message (default 5)"),
         ("--retry-delay", "TIME", argtypes.seconds, retry.delay_s, "first backoff, which then doubles (default 1s)"),
         ("--attempt-timeout", "TIME", argtypes.seconds, retry.timeout_s, "time limit of COMMAND (default 10m)"),
+        ("--drain", "TIME", argtypes.seconds_or_zero, 0.0, "how long COMMAND may continue after SIGTERM (default 0)"),
         ("--grace", "TIME", argtypes.seconds, 10.0, "how long a stopped COMMAND may clean up (default 10s)"),
     ):
         work.add_argument(flag, metavar=metavar, type=parse, default=default, help=summary)
@@ -135,6 +147,7 @@ async def _create(client: Client, options: argparse.Namespace) -> int:
         streams=options.stream,
         webhook=options.webhook,
         wake_stream=options.wake_stream,
+        shared=options.shared,
         lease_s=options.lease,
         description=options.description,
     )
@@ -154,6 +167,11 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
 
 async def _show(client: Client, options: argparse.Namespace) -> int:
     return _print_subscription(await client.subscription(options.id).read(), options)
+
+
+async def _share(client: Client, options: argparse.Namespace) -> int:
+    await client.subscription(options.id).share()
+    return common.EXIT_OK
 
 
 async def _delete(client: Client, options: argparse.Namespace) -> int:
@@ -190,11 +208,17 @@ async def _work(client: Client, options: argparse.Namespace) -> int:
         if sys.platform == "win32":  # Windows starts a script such as npm.cmd only by its full name.
             options.command[0] = program
     runner = ProcessRunner(options.grace)
+    retry = RetryPolicy(
+        max_attempts=options.max_attempts, delay_s=options.retry_delay, timeout_s=options.attempt_timeout
+    )
+    worker = client.worker(options.wake_stream or "", subscription=options.id or "", retry=retry, idle_s=options.idle)
+    run = partial(_run_worker, worker, retry, options.command, runner)
     if sys.platform == "win32":  # Windows has only Ctrl-C, which asyncio handles.
-        return await _run_worker(client, options, runner)
+        return await run()
     task = asyncio.current_task()
     assert task is not None
     is_stopping = False
+    drains: list[asyncio.Task[None]] = []
 
     # Stop the command and release its work item. Otherwise the command would keep running while another worker
     # processes the same item.
@@ -203,32 +227,36 @@ async def _work(client: Client, options: argparse.Namespace) -> int:
         if not is_stopping:  # A second cancellation would interrupt the cleanup.
             is_stopping = True
             runner.stop_signal = number
+            if number == signal.SIGTERM and options.drain:
+                drains.append(asyncio.create_task(worker.drain(options.drain)))
+            else:
+                task.cancel()
+
+    def send_signal(number: int) -> None:
+        if number == signal.SIGKILL and not task.cancelling():  # Ctrl-C during a drain is no failure of the message.
             task.cancel()
+        runner.send_signal(number)
 
     with contextlib.ExitStack() as cleanup:
         if options.command:
-            cleanup.enter_context(options.relay.catch(stop, runner.send_signal))
+            cleanup.enter_context(options.relay.catch(stop, send_signal))
         else:  # Printing can block the event loop, so Ctrl-C and Ctrl-Z must not depend on it.
             for signum in termination_signals():
                 asyncio.get_running_loop().add_signal_handler(signum, stop, signum)
         try:
-            return await _run_worker(client, options, runner)
+            return await run()
         except asyncio.CancelledError:
             if not is_stopping:  # asyncio has handled Ctrl-C.
                 raise
             return common.EXIT_INTERRUPTED
 
 
-async def _run_worker(client: Client, options: argparse.Namespace, runner: ProcessRunner) -> int:
-    retry = RetryPolicy(
-        max_attempts=options.max_attempts, delay_s=options.retry_delay, timeout_s=options.attempt_timeout
-    )
-    worker = client.worker(options.wake_stream or "", subscription=options.id or "", retry=retry, idle_s=options.idle)
+async def _run_worker(worker: Worker, retry: RetryPolicy, command: Sequence[str], runner: ProcessRunner) -> int:
     # A closed standard output is not the message's fault, so the worker is closed before it sees the error.
     async with worker, contextlib.aclosing(worker):
-        if options.command:
+        if command:
             with contextlib.closing(runner):
-                await worker.run(partial(_run_command, runner, options.command, retry), concurrency=1)
+                await worker.run(partial(_run_command, runner, command, retry), concurrency=1)
         else:
             async for work in worker:
                 sys.stdout.buffer.write(format_page_text(work.page))
@@ -262,16 +290,19 @@ async def _run_on_windows(command: Sequence[str], environ: Mapping[str, str], da
     return status
 
 
-def _print_subscription(info: SubscriptionInfo, options: argparse.Namespace) -> int:
+def _print_subscription(info: SubscriptionDetails, options: argparse.Namespace) -> int:
     if options.output == "json":
         return _print(json.dumps(dataclasses.asdict(info), indent=2))
-    summary = f"{info.id}: {info.status}, {_work_state(info)}; delivery: {_delivery_target(info)}"
+    state = f"shared, {len(info.workers)} busy worker(s)" if info.shared else _work_state(info)
+    summary = f"{info.id}: {info.status}, {state}; delivery: {_delivery_target(info)}"
     if info.last_error is not None:
         summary += f"; last error: {info.last_error.message}"
     lines = [summary]
     if info.backlog is not None and (info.backlog.streams or info.backlog.truncated):
         size_bytes, streams = _format_backlog(info.backlog)
-        lines.append(f"backlog bytes: {size_bytes}; lagging streams: {streams}")
+        wait = f"; longest wait: {info.longest_wait_s:.0f}s" if info.type == "pull-wake" else ""
+        lines.append(f"backlog bytes: {size_bytes}; lagging streams: {streams}{wait}")
+    lines += (f"worker {worker.name}: {', '.join(worker.streams) or '-'}" for worker in info.workers)
     omission = _describe_omission(info)
     if omission is not None:
         lines.append(omission)

@@ -95,6 +95,14 @@ class Overtaken(Unavailable):
 class UpgradeIncomplete(Unavailable):
     """The request uses something that not all nodes support yet. Nothing was stored."""
 
+    @staticmethod
+    def for_level(subject: str, required: int, current: int) -> UpgradeIncomplete:
+        """Return the error for ``subject``, which needs a higher feature level than its shard has."""
+        return UpgradeIncomplete(
+            f"{subject} needs feature level {required}, but the shard is at level {current}: the leader activates a "
+            "new level one hour after all nodes have been upgraded; nothing was stored"
+        )
+
 
 class UnknownFormat(UpgradeIncomplete):
     """A message or a record from a newer build has a field, a tag or a value that this build does not know."""

@@ -29,6 +29,20 @@ ADDED_AT_LEVEL: Final[Mapping[str, int]] = {
     "CompleteJobFork": 2,
     "MarkerResponse": 2,
     "forks.read_job_marker": 2,
+    "ExtendedChange": 3,
+    "SharedClaim": 3,
+    "NarrowedLink": 3,
+    "Narrowing": 3,
+    "WorkerAck": 3,
+    "StreamGrant": 3,
+    "ExchangeRequest": 3,
+    "ExchangeResult": 3,
+    "WorkerInfo": 3,
+    "Activity": 3,
+    "subscriptions.create-shared": 3,
+    "subscriptions.share": 3,
+    "subscriptions.exchange": 3,
+    "subscriptions.activity": 3,
 }
 """The feature level of each addition, by name: ``Class``, ``Class.field``, ``Enum.MEMBER`` or the name of a call."""
 

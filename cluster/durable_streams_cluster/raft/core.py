@@ -41,7 +41,7 @@ from durable_streams_cluster.raft.state import LEADER, RaftConfig, RaftState, Ro
 from durable_streams_cluster.raft.status import FollowerStatus, Status
 from durable_streams_cluster.raft.storage_health import NO_DELAY, STALLED_ELECTION_DELAY, StorageDelay, is_far_slower
 
-FEATURE_LEVEL = 2
+FEATURE_LEVEL = 3
 """The highest feature level that this build can apply; see ``replica.feature_level``."""
 
 

@@ -58,11 +58,7 @@ class FeatureLevels:
     def check_command(self, command: Command) -> None:
         """Raise ``UpgradeIncomplete`` if a command uses something that the shard's level does not allow yet."""
         if (name := find_addition(command, self.applied)) is not None:
-            raise UpgradeIncomplete(
-                f"the write needs feature level {ADDED_AT_LEVEL[name]} ({name}), but the shard is at level "
-                f"{self.applied}: the leader activates a new level one hour after all nodes have been upgraded; "
-                "nothing was stored"
-            )
+            raise UpgradeIncomplete.for_level(f"the write ({name})", ADDED_AT_LEVEL[name], self.applied)
 
     def record_peer_level(self, node: NodeId, level: int) -> None:
         """Record the highest level that a current or future member supports."""

@@ -22,7 +22,7 @@ async def test_new_command_is_rejected_until_idle_shard_has_raised_its_level(mon
     world = await start_node()
     world.driver.replica.levels.supported += 1
     await world.streams.submit(create("s"))
-    with pytest.raises(Unavailable, match=rf"needs feature level {FEATURE_LEVEL + 1} \(Delete\).*nothing was stored"):
+    with pytest.raises(Unavailable, match=rf"\(Delete\) needs feature level {FEATURE_LEVEL + 1}.*nothing was stored"):
         await world.streams.submit(Delete("s"))
     assert isinstance(await world.streams.submit(append("s")), Appended)
 

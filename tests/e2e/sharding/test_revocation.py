@@ -15,7 +15,7 @@ import pytest
 
 from durable_streams_client import Client, errors, tokens
 from durable_streams_client.admin import Admin
-from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX
+from durable_streams_cluster.features.subscriptions.indexed import LOG_PREFIX
 from tests.support.cluster_process import LocalCluster, kill, running_interactively
 from tests.support.gateway_process import GatewayServer
 from tests.support.multiplex import URL as MULTIPLEX_URL

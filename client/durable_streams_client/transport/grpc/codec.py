@@ -385,6 +385,8 @@ def decode_status(
     """
     trailers = dict(error.trailing_metadata() or ())
     trailer = trailers.get(ERROR_TRAILER)
+    if trailer is not None and error.code() is grpc.StatusCode.UNIMPLEMENTED:
+        return errors.UpgradeIncompleteError(f"the server at {target} lacks this call, so upgrade it")
     if isinstance(trailer, bytes):
         return decode_error(pb.Error.FromString(trailer))
     detail = f"{target}: {error.details()}"

@@ -369,7 +369,8 @@ class GrpcTransport:
     ) -> Any:
         """Call a unary RPC on one node after another, until one responds or the retry rules forbid another attempt.
 
-        ``method`` returns the stub's method for a target. A call with a ``path`` prefers the nodes of its shard.
+        ``method`` returns the stub's method for a target. A call with a ``path`` prefers the nodes of its shard,
+        and a write their leader.
         """
         codec.check_unary_request(request)
         deadline_s = loop_time() + timeout_s
@@ -385,7 +386,7 @@ class GrpcTransport:
         self, path: str | None, method: Callable[[str], Any], request: object, deadline_s: float, *, is_write: bool
     ) -> Any:
         routes = self._table.default if path is None else self._table.routes_for(path)
-        target = routes.choose(loop_time())
+        target = routes.choose_for_writes(loop_time()) if is_write and path else routes.choose(loop_time())
         call = method(target)
         metadata = self._metadata()
         timeout_s = min(ATTEMPT_TIMEOUT_S, max(deadline_s - loop_time(), 0.001))

@@ -2,8 +2,11 @@
 
 Each subscription is stored as a log of changes in a reserved stream.
 
-- ``errors``, ``model``, ``leases``, ``next_action``, ``patterns``, ``validation``: values and rules, without I/O.
-- ``index``, ``service``, ``compactor``: the in-memory state, compare-and-append changes to it, and log compaction.
+- ``errors``, ``model``, ``leases``, ``claims``, ``next_action``, ``patterns``, ``validation``: values and rules,
+  without I/O.
+- ``indexed``, ``index``: the in-memory state of one subscription, and its maintenance for all of them.
+- ``service``, ``compactor``: compare-and-append changes to that state, and log compaction.
+- ``cursors``, ``exchanges``: acknowledgements, and the call that gives single streams to workers.
 - ``pending``: the fair order of the streams that have pending work.
 - ``quota``: the limits on subscriptions and links, per owner and in total.
 - ``catalog``, ``watch_client``, ``watch_server``, ``shard_calls``: streams on other shards.

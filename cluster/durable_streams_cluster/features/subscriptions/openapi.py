@@ -1,6 +1,7 @@
 """The description of the subscription API."""
 
 from durable_streams_client.types import DEFAULT_LEASE_MS
+from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER
 from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.routes import error_status
 from durable_streams_cluster.http_api.openapi import streams
@@ -45,6 +46,7 @@ _SPEC: Schema = {
         wake_stream=explain(nullable(STRING), "Required for `pull-wake`: the stream that receives wake events."),
         lease_ttl_ms={**integer(validation.MIN_LEASE_MS, validation.MAX_LEASE_MS), "default": DEFAULT_LEASE_MS},
         description={**nullable(STRING), "maxLength": validation.MAX_DESCRIPTION_CHARS},
+        shared=explain(BOOLEAN, "Whether several workers may hold different streams. False also confirms that."),
     ),
     "examples": [{"type": "pull-wake", "pattern": "chats/*", "wake_stream": "wakes/agents"}],
 }
@@ -59,12 +61,13 @@ _CHECKPOINT = record(
     running=explain(BOOLEAN, "Whether an attempt has started and not ended. A leader election resets it."),
     dead_letters=explain(_NUMBER, "The number of the stream's messages that were ever dead-lettered."),
 )
+_RETRY_AFTER = explain(integer(0, validation.MAX_RETRY_AFTER_MS), "The backoff. Requires `checkpoint.error`.")
 _STREAM_ACK = record(
     {"offset": STRING},
     stream=STRING,
     path=explain(STRING, "An alias of `stream`."),
     checkpoint=_CHECKPOINT,
-    retry_after_ms=explain(integer(0, validation.MAX_RETRY_AFTER_MS), "The backoff. Requires `checkpoint.error`."),
+    retry_after_ms=_RETRY_AFTER,
 )
 _IDEMPOTENCY_KEY: Schema = {**STRING, "maxLength": validation.MAX_OPAQUE_BYTES}
 _ENDING_KEY = explain(_IDEMPOTENCY_KEY, "A random value. With it, a retry succeeds although the lease has ended.")
@@ -79,6 +82,48 @@ _ACK = record(
     acks={**_PATHS, "items": _STREAM_ACK},
     done=explain(BOOLEAN, "Whether to end the lease instead of renewing it."),
     idempotency_key=_ENDING_KEY,
+)
+_NARROWING = record(
+    {},
+    suspects=explain(_NUMBER, "The number of unprocessed messages of a batch that is running or has failed."),
+    limit=explain(_NUMBER, "The maximum size of a batch until they are processed."),
+)
+_WORKER_ACK = record(
+    {"path": STRING, "offset": STRING}, checkpoint=_CHECKPOINT, retry_after_ms=_RETRY_AFTER, narrowing=_NARROWING
+)
+_EXCHANGE = record(
+    {
+        "worker": explain(_NAME, "The worker's name."),
+        "claim_id": explain({**_IDEMPOTENCY_KEY, "minLength": 1}, "A secret random value."),
+        "sequence": explain(integer(1, MAX_SAFE_INTEGER), "It must increase with each request, even with a retry."),
+    },
+    acks=explain({**_PATHS, "items": _WORKER_ACK}, "Send one for each stream that is returned."),
+    keep=explain(_PATHS, "The streams that the claim keeps. It returns all others."),
+    take=explain(_NUMBER, "The number of further streams that the worker can process."),
+    uses_batches=explain(BOOLEAN, "Required for a `narrowing`. It needs feature level 3."),
+)
+_STREAM_GRANT = record(
+    {
+        "path": STRING,
+        "offset": STRING,
+        "tail": streams.OFFSET,
+        "checkpoint": _CHECKPOINT,
+        "narrowing": _NARROWING,
+        "is_started": explain(BOOLEAN, "Whether the grant has also stored the start of the first attempt."),
+    }
+)
+_EXCHANGE_RESULT = record(
+    {
+        "grants": array(_STREAM_GRANT),
+        "generation": explain(integer(), "The fencing token of these grants."),
+        "lease_ttl_ms": integer(),
+        "shared": BOOLEAN,
+        "has_more": explain(BOOLEAN, "Whether further streams wait."),
+        "has_interrupted": explain(BOOLEAN, "Whether the next of those was lost or interrupted."),
+        "unstored": explain(array(STRING), "The streams whose acks were not stored."),
+        "unconfirmed": explain(array(STRING), "The kept streams whose `running` checkpoint is not their cursor."),
+        "warning": explain(STRING, "Why streams may have been withheld. If it is not empty, ask again later."),
+    }
 )
 _SUMMARY = {
     "id": STRING,
@@ -116,7 +161,10 @@ _SUBSCRIPTION = record(
             array(record({**_LINK, "backlog_bytes": integer()}, checkpoint=_CHECKPOINT)),
             "At most 10,000 streams. If there are more, those that fail or lag most are listed.",
         ),
-    }
+    },
+    shared=BOOLEAN,
+    workers=array(record({"name": STRING, "streams": array(STRING)})),
+    longest_wait_ms=explain(integer(), "The longest wait for a worker of any stream that could run."),
 )
 _WORK = array(record({**_LINK, "tail_offset": streams.OFFSET, "has_pending": BOOLEAN}, checkpoint=_CHECKPOINT))
 _GRANT = record({**_LEASE, "token": STRING, "streams": _WORK, "lease_ttl_ms": integer()})
@@ -131,7 +179,7 @@ _WAKE = record(
     lease_ttl_ms=explain(integer(), "How long the lease lasts without a callback. Other servers may omit it."),
 )
 _CONFIRMED = explain(BOOLEAN, "Present if each `running` checkpoint is now the cursor of an existing stream.")
-_BRIEF = Query("brief", "Omit the backlog and the streams.", BOOLEAN)
+_BRIEF = Query("brief", "Omit the backlog, the streams and the workers.", BOOLEAN)
 _SIGNATURE = Header(
     "Webhook-Signature",
     "`t=TIMESTAMP,kid=KEY_ID,ed25519=SIGNATURE`. The signature covers the timestamp, a period and the raw body, and is "
@@ -198,7 +246,10 @@ SECTION = Section(
                 200: Success("An identical subscription exists.", (), _json(_SUBSCRIPTION)),
                 201: Success("The subscription was created.", (), _json(_SUBSCRIPTION)),
             },
-            errors=_change_errors("WEBHOOK_URL_REJECTED", "SUBSCRIPTION_ALREADY_EXISTS", "TOO_MANY_SUBSCRIPTIONS"),
+            errors=[
+                *_change_errors("WEBHOOK_URL_REJECTED", "SUBSCRIPTION_ALREADY_EXISTS", "TOO_MANY_SUBSCRIPTIONS"),
+                streams.UPGRADE_INCOMPLETE,
+            ],
         ),
         Operation(
             name="getSubscription",
@@ -263,6 +314,31 @@ SECTION = Section(
             is_body_required=True,
             responses={204: Success("The stream's failing message counts as processed.")},
             errors=_change_errors(),
+        ),
+        Operation(
+            name="shareSubscription",
+            request=f"POST {_URL}/{{id}}/share",
+            routes=["subscription.share"],
+            summary="Share a subscription among workers",
+            scopes=_SCOPES,
+            parameters=[_ID],
+            responses={204: Success("Several workers may hold different streams, once the exclusive lease has ended.")},
+            errors=[*_change_errors(), streams.UPGRADE_INCOMPLETE],
+        ),
+        Operation(
+            name="exchangeStreams",
+            request=f"POST {_URL}/{{id}}/exchange",
+            routes=["subscription.exchange"],
+            summary="Acknowledge, return and take streams",
+            scopes=_SCOPES,
+            parameters=[_ID, streams.BODY_CODING],
+            body=_json(_EXCHANGE),
+            is_body_required=True,
+            responses={200: Success("The claim was renewed, or holds nothing.", (), _json(_EXCHANGE_RESULT))},
+            errors=[
+                *_change_errors("ALREADY_CLAIMED", "FENCED", "INVALID_OFFSET", "SUBSCRIPTION_SUSPENDED"),
+                streams.UPGRADE_INCOMPLETE,
+            ],
         ),
         Operation(
             name="claimSubscription",

@@ -19,7 +19,8 @@ from durable_streams_cluster.common.formats import EncodedStruct
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.index import IndexedSubscription, SubscriptionIndex
+from durable_streams_cluster.features.subscriptions.index import SubscriptionIndex
+from durable_streams_cluster.features.subscriptions.indexed import IndexedSubscription
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.patterns import Pattern, count_overlap
 from durable_streams_cluster.features.subscriptions.shard_calls import gather_or_cancel, other_shards

@@ -6,7 +6,8 @@ import logging
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.features.subscriptions.authorization import SubscriptionAuthorizer
-from durable_streams_cluster.features.subscriptions.index import IndexedSubscription, SubscriptionIndex
+from durable_streams_cluster.features.subscriptions.index import SubscriptionIndex
+from durable_streams_cluster.features.subscriptions.indexed import IndexedSubscription
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 
 SUSPENSION_TASK = "subscription-suspensions"

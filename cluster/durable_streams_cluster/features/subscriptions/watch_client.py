@@ -13,7 +13,8 @@ from random import Random
 
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.features.subscriptions.index import IndexedSubscription, SubscriptionIndex, Target
+from durable_streams_cluster.features.subscriptions.index import SubscriptionIndex, Target
+from durable_streams_cluster.features.subscriptions.indexed import IndexedSubscription
 from durable_streams_cluster.features.subscriptions.shard_calls import gather_or_cancel, other_shards, query
 from durable_streams_cluster.features.subscriptions.watch_server import UPDATE_WATCH, WATCH, OpenWatch, UpdateWatch
 from durable_streams_cluster.telemetry.supervisor import Supervisor

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.features.subscriptions import compactor
-from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription
+from durable_streams_cluster.features.subscriptions.indexed import LOG_PREFIX, IndexedSubscription
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.metadata import StreamMeta
 from tests.cluster.features.subscriptions.harness import SubscriptionNode, pull_spec, subscription_node

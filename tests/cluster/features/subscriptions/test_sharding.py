@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.features.subscriptions import handlers, quota, signing, watch_server
-from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription
+from durable_streams_cluster.features.subscriptions.indexed import LOG_PREFIX, IndexedSubscription
 from durable_streams_cluster.features.subscriptions.model import Change, encode
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_proto.slots import SIGNING_KEY_STREAM
