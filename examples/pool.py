@@ -12,12 +12,12 @@ from durable_streams_client import Client
 QUEUES = 6
 JOBS = 20
 WORKERS = 3
-WAKE_STREAM = "examples/pool/wakes"
+SUBSCRIPTION_ID = "examples-pool"
 
 
 async def run_worker(target: str) -> None:
     """Run one worker: `python examples/pool.py TARGET work`."""
-    async with Client(target) as client, client.worker(WAKE_STREAM) as worker:
+    async with Client(target) as client, client.subscription(SUBSCRIPTION_ID).worker() as worker:
         async for item in worker:
             for job in item.json():
                 await asyncio.sleep(0.01)  # Simulate work.
@@ -29,9 +29,10 @@ async def main(target: str) -> None:
         queues = [f"examples/pool/queues/{number}" for number in range(QUEUES)]
         results = client.stream("examples/pool/results", content_type="application/json")
         await results.create()
+        subscription = client.subscription(SUBSCRIPTION_ID)
+        # The workers hold different queues at once. One that sends no heartbeat for one second loses its lease.
+        await subscription.create("examples/pool/queues/*", wake_stream="examples/pool/wakes", shared=True, lease_s=1)
         for number, queue in enumerate(queues):
-            # A worker that sends no heartbeat for one second loses its lease.
-            await client.subscription(f"examples-pool-{number}").create(queue, wake_stream=WAKE_STREAM, lease_s=1)
             await client.stream(queue, content_type="application/json").create()
             for job in range(JOBS):
                 await client.stream(queue).append(f"{number}.{job}")
@@ -58,8 +59,7 @@ async def main(target: str) -> None:
                 worker.kill()
                 await worker.wait()
         print(f"all {len(done)} jobs are done")
-        for number in range(QUEUES):
-            await client.subscription(f"examples-pool-{number}").delete()
+        await subscription.delete()
         await client.delete_prefix("examples/pool/")
 
 
