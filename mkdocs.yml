@@ -167,6 +167,7 @@ nav:
       - design/storage.md
       - design/cold-tier.md
       - design/failure-handling.md
+      - design/subscriptions.md
       - design/chats.md
       - design/postgres-sync.md
       - design/decisions.md

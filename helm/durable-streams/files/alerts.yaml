@@ -291,8 +291,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A subscription's work has waited {{ $value | humanizeDuration }} for a worker.
-          description: Its workers are stopped, cannot claim it, or have no free slot. Find it with `durable-streams sub list`.
+          summary: A stream of a subscription has waited {{ $value | humanizeDuration }} for a worker.
+          description: The workers are stopped, lack access, or have no free slot. Find it with `durable-streams sub list` and `sub show`.
       - alert: DurableStreamsMessagesDeadLettered
         expr: sum by (namespace, job, shard) (increase(durable_streams_subscription_dead_letters_total[1h])) > 0
         for: 1m
