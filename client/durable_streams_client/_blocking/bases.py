@@ -260,7 +260,8 @@ class Worker(Wrapper[worker.Worker]):
     """
 
     def _drain(self, timeout_s: float) -> None:
-        self.loop.submit(self.inner.drain(timeout_s))
+        self.inner._is_draining = True  # This suffices if the loop has not started.
+        self.loop.submit_if_running(self.inner.drain(timeout_s))
 
     def __iter__(self) -> Iterator[attempts.WorkItem]:
         return self.loop.iterate(self.inner)

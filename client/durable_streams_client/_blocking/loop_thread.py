@@ -199,6 +199,13 @@ class LoopThread:
         self._schedule(coroutine, future)
         return future
 
+    def submit_if_running(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Schedule a coroutine, or discard it. This takes no lock, which a signal handler's own thread may hold."""
+        if self._loop is None or self._closed or self._pid != os.getpid():
+            coroutine.close()
+        else:
+            self._loop.call_soon_threadsafe(_start_task, coroutine, ThreadFuture[None]())
+
     def _schedule[T](self, coroutine: Coroutine[Any, Any, T], future: Future[T]) -> None:
         may_be_running = False
         try:

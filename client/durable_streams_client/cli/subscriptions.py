@@ -21,6 +21,7 @@ from durable_streams_client.client import Client
 from durable_streams_client.processes.runner import ProcessRunner
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
 from durable_streams_client.subscriptions.worker import Worker
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.types import (
     MAX_LISTED_STREAMS,
     Backlog,
@@ -218,24 +219,28 @@ async def _work(client: Client, options: argparse.Namespace) -> int:
     task = asyncio.current_task()
     assert task is not None
     is_stopping = False
-    drains: list[asyncio.Task[None]] = []
+    drain: asyncio.Task[None] | None = None
+    drain_until_s = 0.0
 
     # Stop the command and release its work item. Otherwise the command would keep running while another worker
     # processes the same item.
     def stop(number: int) -> None:
-        nonlocal is_stopping
+        nonlocal is_stopping, drain, drain_until_s
         if not is_stopping:  # A second cancellation would interrupt the cleanup.
             is_stopping = True
             runner.stop_signal = number
             if number == signal.SIGTERM and options.drain:
-                drains.append(asyncio.create_task(worker.drain(options.drain)))
+                drain = asyncio.create_task(worker.drain(options.drain))
+                drain_until_s = loop_time() + options.drain
             else:
                 task.cancel()
 
     def send_signal(number: int) -> None:
-        if number == signal.SIGKILL and not task.cancelling():  # Ctrl-C during a drain is no failure of the message.
+        if number == signal.SIGKILL and loop_time() < drain_until_s:
+            runner.stop_signal = number  # Interrupt the attempt first, so that the kill counts as no failure.
             task.cancel()
-        runner.send_signal(number)
+        else:
+            runner.send_signal(number)
 
     with contextlib.ExitStack() as cleanup:
         if options.command:

@@ -3,8 +3,10 @@
 import asyncio
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
+from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.transport.clock import loop_time
 
 MIN_LATE_WAIT_S = 60.0
@@ -51,6 +53,7 @@ class HandlerCall:
         self._timeout_s = timeout_s
         self._deadline_s = loop_time() + timeout_s
         self._task = asyncio.create_task(invoke(handler, work))
+        self._task.add_done_callback(discard_exception)  # The handler can outlive its attempt.
         self._has_timed_out = False
         self._is_interrupted = False
 
@@ -62,12 +65,16 @@ class HandlerCall:
                 self._has_timed_out = True
                 self._task.cancel(CANCEL_MESSAGE)
                 await asyncio.wait([self._task], timeout=max(self._timeout_s, MIN_LATE_WAIT_S))
-        except asyncio.CancelledError:
-            # The end of a program cancels all tasks at once.
+        except asyncio.CancelledError as cancellation:
             self._is_interrupted = not self._task.done() or not isinstance(self._get_error(), Exception)
-            if not self._has_timed_out and not self._task.cancelling():
+            # The end of a program cancels all tasks at once. A second cancellation would abort the handler's cleanup.
+            is_cancelled = cancellation.args != (CANCEL_MESSAGE,) and self._task.cancelling()
+            if not (self._has_timed_out or is_cancelled):
                 self._task.cancel(CANCEL_MESSAGE)
-            await asyncio.wait([self._task], timeout=max(self._deadline_s - loop_time(), MIN_STOP_WAIT_S))
+            deadline_s = max(self._deadline_s, loop_time() + MIN_STOP_WAIT_S)
+            while not self._task.done() and loop_time() < deadline_s:
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([self._task], timeout=deadline_s - loop_time())
             raise
 
     @property

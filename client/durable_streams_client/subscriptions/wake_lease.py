@@ -4,7 +4,13 @@ from collections import deque
 from dataclasses import replace
 from itertools import islice
 
-from durable_streams_client.errors import OutcomeUnknownError, UnavailableError, WorkLostError
+from durable_streams_client.errors import (
+    DurableStreamError,
+    OutcomeUnknownError,
+    QuotaExceededError,
+    UnavailableError,
+    WorkLostError,
+)
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import (
     ExchangeRequest,
@@ -22,7 +28,7 @@ class WakeLease:
     """An adapter that grants each stream of a wake once, and ends the lease when all granted ones are returned.
 
     Attributes:
-        loss: The error, if the lease has ended early.
+        failure: The error to report, unless an acknowledgement has ended the lease.
     """
 
     def __init__(self, session: Session, grant: SubscriptionLeaseGrant) -> None:
@@ -32,7 +38,7 @@ class WakeLease:
         self._waiting = deque(StreamGrant(each.path, each.offset, each.tail, each.checkpoint) for each in streams)
         self._has_started = False
         self._has_ended = False
-        self.loss: WorkLostError | None = None
+        self.failure: DurableStreamError | None = WorkLostError("the wake's lease has expired")
 
     async def exchange(self, _name: str, request: ExchangeRequest, timeout_s: float) -> ExchangeResult:
         """Execute an exchange with the protocol's acknowledgement."""
@@ -44,11 +50,13 @@ class WakeLease:
         if not self._has_ended and (self._has_started or is_done):
             try:
                 is_stored, is_confirmed = await self._acknowledge(acks, timeout_s, is_done=is_done)
-            except WorkLostError as error:
-                self.loss = error
+            except (QuotaExceededError, WorkLostError) as error:
+                self.failure = error
                 self._waiting.clear()
                 self._has_ended = True
-                raise
+                raise WorkLostError(str(error)) from error
+            if is_done:
+                self.failure = None
         self._has_started = True
         for _ in grants:
             self._waiting.popleft()
