@@ -1,7 +1,9 @@
-"""The subscriptions view: backlog, lease holder and last error."""
+"""The subscriptions view: backlog, workers and last error."""
 
+import re
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
+from uuid import uuid4
 
 import pytest
 
@@ -34,8 +36,19 @@ def add_work(deployment: Deployment, path: str, size: int) -> None:
     deployment.http.put(f"/v1/stream/{quote(path)}", headers=headers, content="x" * size).raise_for_status()
 
 
-def row(page: Page, text: str) -> Locator:
-    return page.get_by_role("row").filter(has_text=text)
+def take_streams(deployment: Deployment, route: str, worker: str, count: int) -> list[str]:
+    """Start a claim, and return the sorted paths of its streams."""
+    body = {"worker": worker, "claim_id": uuid4().hex, "sequence": 1, "take": count}
+    response = deployment.http.post(f"{route}/exchange", json=body).raise_for_status()
+    return sorted(grant["path"] for grant in response.json()["grants"])
+
+
+def row(parent: Page | Locator, text: str) -> Locator:
+    return parent.get_by_role("row").filter(has_text=text)
+
+
+def table(page: Page, name: str) -> Locator:
+    return page.get_by_role("table", name=name)
 
 
 def test_follows_backlog_and_lease_without_moving_focus(console: Console, deployment: Deployment, prefix: str) -> None:
@@ -58,9 +71,33 @@ def test_follows_backlog_and_lease_without_moving_focus(console: Console, deploy
     page.keyboard.press("Enter")
     expect(page.get_by_role("heading", level=1)).to_have_text(name)
     page.reload()
-    expect(row(page, f"{prefix}jobs/b")).to_contain_text("200 B")
+    expect(row(table(page, "Streams"), f"{prefix}jobs/b")).to_contain_text("200 B")
     expect(page.get_by_text("worker-7")).to_be_visible()
     console.check_accessibility()
+
+
+def test_follows_sharing_workers_and_longest_wait(console: Console, deployment: Deployment, prefix: str) -> None:
+    name = f"{prefix}workers"
+    route = subscribe(deployment, name, prefix)
+    for number in range(8):
+        add_work(deployment, f"{prefix}jobs/{number}", 1)
+
+    page = console.open(deployment, f"#/subscriptions/{quote(name, safe='')}")
+    longest_wait = page.locator(".stat").filter(has_text="Longest wait").locator(".stat-value")
+    expect(page.get_by_text("No, one worker at a time")).to_be_visible()
+    expect(page.get_by_text("No worker holds a stream.")).to_be_visible()
+    expect(longest_wait).to_contain_text(re.compile(r"\d s"))
+
+    deployment.http.post(f"{route}/share").raise_for_status()
+    many = take_streams(deployment, route, "worker-a", 7)
+    one = take_streams(deployment, route, "worker-b", 1)
+    expect(page.get_by_text("Yes, workers hold different streams")).to_be_visible()
+    expect(row(page, "worker-a").get_by_role("link")).to_have_text(many[:5])
+    expect(row(page, "worker-a")).to_contain_text("and 2 more")
+    expect(row(page, "worker-b").get_by_role("link")).to_have_text(one)
+    expect(longest_wait).to_have_text("0 ms")
+    console.check_accessibility()
+    console.screenshot("subscription-shared")
 
 
 def test_shows_last_error(console: Console, deployment: Deployment, prefix: str) -> None:
@@ -96,7 +133,7 @@ def test_shows_failing_message_and_dead_letters(console: Console, deployment: De
     expect(row(page, name)).to_contain_text("Failing")
     page.get_by_role("link", name=name).click()
     expect(page.get_by_role("alert")).to_contain_text("KeyError: 'total'")
-    expect(row(page, path)).to_contain_text("Failed attempts: 3")
+    expect(row(table(page, "Streams"), path)).to_contain_text("Failed attempts: 3")
     console.check_accessibility()
     console.screenshot("subscription-failures")
     page.get_by_role("link", name="2", exact=True).click()
@@ -121,13 +158,14 @@ def test_shows_markup_as_text(console: Console, deployment: Deployment, prefix: 
     path = f"{prefix}jobs/{HOSTILE}"
     route = subscribe(deployment, name, prefix, description=HOSTILE)
     add_work(deployment, path, 1)
-    deployment.http.post(f"{route}/claim", json={"worker": HOSTILE}).raise_for_status()
+    take_streams(deployment, route, HOSTILE, 1)
 
     page = console.open(deployment, "#/subscriptions")
     expect(row(page, name).get_by_role("cell", name=HOSTILE, exact=True)).to_be_visible()
     page.get_by_role("link", name=name).click()
     expect(page.get_by_role("heading", level=1)).to_have_text(name)
-    expect(page.get_by_role("link", name=path)).to_be_visible()
+    for label in ("Workers", "Streams"):
+        expect(table(page, label).get_by_role("link", name=path)).to_be_visible()
     expect(page.get_by_text(HOSTILE, exact=True)).to_have_count(2)
 
 

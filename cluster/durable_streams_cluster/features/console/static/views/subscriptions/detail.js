@@ -1,4 +1,4 @@
-/** The page of one subscription: its state, its configuration and the backlog of each stream. */
+/** The page of one subscription: its state, its configuration, its workers and the backlog of each stream. */
 
 import { badge, card, pageHeader, properties, stat } from "../../components/page.js";
 import { liveValue } from "../../components/stale.js";
@@ -11,6 +11,7 @@ import { patch } from "../../lib/patch.js";
 import { href } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import {
+  clipped,
   formatBacklogBytes,
   formatBacklogStreams,
   MAX_ROWS,
@@ -22,6 +23,14 @@ import {
 
 /** The server lists at most this many streams of a subscription. */
 const MAX_LISTED_STREAMS = 10_000;
+/** A worker's row names at most this many of its streams. */
+const MAX_WORKER_STREAMS = 5;
+
+/** @type {import("../../components/table.js").Column[]} */
+const WORKER_COLUMNS = [
+  { header: "Worker", cell: ({ name }) => clipped(name) },
+  { header: "Held streams", cell: ({ streams }) => liveValue(heldStreamsCell(streams)) },
+];
 
 /** @type {(id: string) => import("../../components/table.js").Column[]} */
 const columnsFor = (id) => [
@@ -39,6 +48,8 @@ export async function renderDetail({ root, path: id, signal }) {
   const problems = h("div", { class: "stack live-detail" });
   const summary = h("div", { class: "grid" });
   const configuration = h("div");
+  const workers = table({ label: "Workers", columns: WORKER_COLUMNS, rowKey: ({ name }) => name });
+  const workersFooter = h("div");
   const streams = table({ label: "Streams", columns: columnsFor(id), rowKey: ({ path }) => path });
   const footer = h("div");
 
@@ -48,6 +59,9 @@ export async function renderDetail({ root, path: id, signal }) {
     problems.hidden = !problems.hasChildNodes();
     patch(summary, ...summaryStats(subscription));
     patch(configuration, properties(configurationRows(subscription)));
+    workers.setRows(subscription.workers.slice(0, MAX_ROWS));
+    workers.element.hidden = subscription.workers.length === 0;
+    patch(workersFooter, workersNote(subscription.workers.length));
     streams.setRows(selectStreams(subscription.streams));
     streams.element.hidden = subscription.streams.length === 0;
     patch(footer, streamsFooter(subscription.streams.length));
@@ -65,6 +79,7 @@ export async function renderDetail({ root, path: id, signal }) {
     problems,
     summary,
     card({ title: "Configuration" }, configuration),
+    card({ title: "Workers", isFlush: true }, workers.element, workersFooter),
     card({ title: "Streams", isFlush: true }, streams.element, footer),
   );
 }
@@ -77,23 +92,37 @@ function problemBanners({ status, last_error: error }) {
   ];
 }
 
-function summaryStats({ backlog, holder, lease_ttl_ms, generation }) {
+function summaryStats({ backlog, longest_wait_ms, workers, lease_ttl_ms, generation }) {
   return [
     stat({ label: "Backlog", value: formatBacklogBytes(backlog), hint: `In ${formatBacklogStreams(backlog)}` }),
-    stat({ label: "Lease holder", value: holder ?? "None", hint: `Lease TTL ${formatDuration(lease_ttl_ms)}` }),
-    stat({ label: "Generation", value: formatCount(generation), hint: "Increases with every wake" }),
+    stat({ label: "Longest wait", value: formatDuration(longest_wait_ms), hint: "Of a stream that could run" }),
+    stat({ label: "Workers", value: formatCount(workers.length), hint: `Lease TTL ${formatDuration(lease_ttl_ms)}` }),
+    stat({ label: "Generation", value: formatCount(generation), hint: "Increases with every wake or grant" }),
   ];
 }
 
-function configurationRows({ type, pattern, webhook, wake_stream, created_at, description }) {
+function configurationRows({ type, shared, pattern, webhook, wake_stream, created_at, description }) {
   return [
     ["Type", TYPE_LABELS[type]],
+    ["Shared", type === "pull-wake" && (shared ? "Yes, workers hold different streams" : "No, one worker at a time")],
     ["Pattern", pattern && h("span", { class: "mono" }, pattern)],
     ["Webhook URL", webhook?.url && h("span", { class: "mono" }, webhook.url)],
     ["Wake stream", wake_stream && streamLink(wake_stream)],
     ["Created", formatTime(created_at)],
     ["Description", description],
   ].filter(([, value]) => value);
+}
+
+function heldStreamsCell(paths) {
+  if (paths.length === 0) return "–";
+  const links = paths.slice(0, MAX_WORKER_STREAMS).map((path) => h("div", streamLink(path)));
+  const omitted = paths.length - links.length;
+  return [links, omitted > 0 && h("span", { class: "muted" }, `and ${formatCount(omitted)} more`)];
+}
+
+function workersNote(count) {
+  if (count > 0) return truncationNote(count, "The workers are sorted by name.");
+  return h("p", { class: "subscription-note muted" }, "No worker holds a stream.");
 }
 
 /** Return the streams with failures or the largest backlog, in the server's order, so that rows do not move. */
@@ -113,8 +142,7 @@ function streamsFooter(count) {
 /** @param {{error?: string, failures?: number}} [checkpoint] */
 function failureCell({ error, failures } = {}) {
   if (!error) return "–";
-  const cause = h("span", { class: "subscription-text truncate", title: error }, error);
-  return [cause, h("span", { class: "muted" }, `Failed attempts: ${formatCount(failures)}`)];
+  return [clipped(error), h("span", { class: "muted" }, `Failed attempts: ${formatCount(failures)}`)];
 }
 
 function deadLettersCell(id, { path, checkpoint }) {

@@ -17,6 +17,7 @@ import { session } from "../../lib/session.js";
 import { addShortcut } from "../../lib/shortcuts.js";
 import { setupNote } from "../streams/snippets.js";
 import {
+  clipped,
   formatBacklogBytes,
   formatBacklogStreams,
   MAX_ROWS,
@@ -88,10 +89,6 @@ export async function renderList({ root, query, signal }) {
     notice.element,
     card({ isFlush: true }, list.element, empty, noMatches, footer),
   );
-}
-
-function clipped(text) {
-  return h("span", { class: "subscription-text truncate", title: text }, text);
 }
 
 function backlogCell(backlog) {

@@ -19,6 +19,11 @@ export function statusBadge({ status, holder, pending }) {
   return pending ? badge("Pending", "neutral") : badge("Caught up", "success");
 }
 
+/** Return text that is cut off at the width of a column. Its tooltip has all of it. */
+export function clipped(text) {
+  return h("span", { class: "subscription-text truncate", title: text }, text);
+}
+
 /** Return the size of a backlog. The server reports a lower bound if there are too many streams to measure. */
 export function formatBacklogBytes({ bytes, truncated }) {
   return `${truncated ? "≥ " : ""}${formatBytes(bytes)}`;
