@@ -24,7 +24,9 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.egress": "allowlist headers",
     f"{CLUSTER}.features.proxy": "signed_urls",
     f"{CLUSTER}.features.state": "materialize superseded",
-    f"{CLUSTER}.features.subscriptions": "errors leases model next_action patterns schemas validation",
+    f"{CLUSTER}.features.subscriptions": (
+        "claims errors indexed leases model next_action patterns pending schemas validation"
+    ),
     f"{CLUSTER}.features.yjs": "merge paths responses update_codec",
     f"{CLUSTER}.grpc_api": "codec errors",
     f"{CLUSTER}.http_api": "caching conditions event_offsets event_source headers paths requests responses sse",

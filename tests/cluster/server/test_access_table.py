@@ -11,6 +11,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -111,6 +112,7 @@ DOCUMENT = "/v1/yjs/{t}/docs/d"
 AWARENESS = f"{DOCUMENT}?awareness=a"
 SUBSCRIPTION = "/v1/stream/__ds/subscriptions/{t}"
 SUBSCRIBE = "read subscribe"
+SEQUENCES = count(1)
 METADATA_HEADER = {"stream-metadata": '{"a":1}'}
 HOLDER_HEADERS = {"producer-id": "p", "producer-epoch": "0"}
 ACQUIRE_HEADERS = {"stream-lease": "acquire", "stream-lease-duration": "600", **HOLDER_HEADERS}
@@ -170,6 +172,10 @@ async def pending(t: Tenant) -> str:
     await json_stream(t)
     assert await subscription(t) == OK
     return await t.http(f"POST {STREAM}", content=b"work")
+
+
+def exchange_fields(_: Tenant) -> dict[str, Any]:
+    return {"worker": "w", "claim_id": "c", "sequence": next(SEQUENCES), "take": 1}
 
 
 async def claimed(t: Tenant) -> str:
@@ -276,6 +282,10 @@ HTTP: Mapping[str, Row] = {
     "subscription.unlink": Row(http(f"DELETE {SUBSCRIPTION}/streams/{{t}}/other"), SUBSCRIBE, setup=pending),
     "subscription.skip": Row(
         lambda t: t.http(f"POST {SUBSCRIPTION}/skip", json={"stream": t.stream}), SUBSCRIBE, setup=failing
+    ),
+    "subscription.share": Row(http(f"POST {SUBSCRIPTION}/share"), SUBSCRIBE, setup=pending),
+    "subscription.exchange": Row(
+        lambda t: t.http(f"POST {SUBSCRIPTION}/exchange", json=exchange_fields(t)), SUBSCRIBE, setup=pending
     ),
     "subscription.claim": Row(http(f"POST {SUBSCRIPTION}/claim", json={"worker": "w"}), SUBSCRIBE, setup=pending),
     "subscription.ack": Row(worker("ack"), SUBSCRIBE, setup=claimed),
@@ -411,6 +421,8 @@ RPCS: Mapping[str, Row] = {
         on_subscription("SkipMessage", lambda t: {"path": t.stream}), SUBSCRIBE, setup=failing
     ),
     "Subscriptions.UnlinkStreams": Row(on_subscription("UnlinkStreams", other_paths), SUBSCRIBE, setup=pending),
+    "Subscriptions.ShareSubscription": Row(on_subscription("ShareSubscription"), SUBSCRIBE, setup=pending),
+    "Subscriptions.Exchange": Row(on_subscription("Exchange", exchange_fields), SUBSCRIBE, setup=pending),
     "Subscriptions.Claim": Row(on_subscription("Claim", lambda _: {"worker": "w"}), SUBSCRIBE, setup=pending),
     "Subscriptions.Ack": Row(on_lease("Ack"), SUBSCRIBE, setup=claimed),
     "Subscriptions.Release": Row(on_lease("Release"), SUBSCRIBE, setup=claimed),
@@ -534,7 +546,10 @@ ADMIN_METHODS = {
     "admin.purge",
     "admin.set_write_mode",
 }
-SUBSCRIPTION_OPERATIONS = "create get list last-stream-id delete link unlink skip claim ack verify-token signing-keys"
+SUBSCRIPTION_OPERATIONS = (
+    "create create-shared get activity list last-stream-id delete link unlink skip share exchange claim ack "
+    "verify-token signing-keys"
+)
 GATEWAY_METHODS = {
     *ADMIN_METHODS,
     "broadcast.publish",

@@ -241,7 +241,7 @@ class WatchClient:
     def _pending_by_shard(self, subscription: IndexedSubscription, count: int) -> dict[int, list[str]]:
         by_shard: dict[int, list[str]] = {}
         if subscription.remote_streams:
-            for path in islice(subscription.pending, count):
+            for path in islice(subscription.iter_unheld(), count):
                 by_shard.setdefault(self._shards.slots.shard_of(path), []).append(path)
         return by_shard
 

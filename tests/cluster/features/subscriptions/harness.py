@@ -9,6 +9,7 @@ from itertools import count
 from random import Random
 from typing import Any
 
+from durable_streams_client.types import ExchangeRequest, ExchangeResult, StreamGrant, WorkerAck
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo, StreamService
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
@@ -136,6 +137,39 @@ class SubscriptionNode:
     async def acked_offsets(self, name: str = "sub") -> dict[str, str]:
         _, response = await self.request("read", name)
         return {stream["path"]: stream["acked_offset"] for stream in response["streams"]}
+
+
+class ScriptedWorker:
+    """A client of the exchange that sends only what a test tells it to. ``held`` has its grants, by path."""
+
+    def __init__(
+        self, node: SubscriptionNode, name: str, subscription: str = "sub", principal: OnBehalfOf | None = None
+    ) -> None:
+        self._api = node.api
+        self._subscription = subscription
+        self._principal = principal or OnBehalfOf(UNRESTRICTED_PRINCIPAL.scopes.texts, None)
+        self.request = ExchangeRequest(name, f"claim of {name}", 0)
+        self.held: dict[str, StreamGrant] = {}
+
+    async def exchange(self, *acks: WorkerAck, take: int = 0) -> ExchangeResult:
+        """Return the streams of ``acks``, keep all others, and ask for ``take`` more."""
+        for ack in acks:
+            del self.held[ack.path]
+        sequence = self.request.sequence + 1
+        self.request = replace(self.request, sequence=sequence, acks=acks, keep=tuple(self.held), take=take)
+        result = await self.send(self.request)
+        self.held |= {grant.path: grant for grant in result.grants}
+        return result
+
+    async def send(self, request: ExchangeRequest) -> ExchangeResult:
+        return await self._api.exchange(self._subscription, request, self._principal)
+
+    async def take(self, count: int = 1) -> list[str]:
+        return [grant.path for grant in (await self.exchange(take=count)).grants]
+
+    async def finish(self, take: int = 0) -> ExchangeResult:
+        """Acknowledge and return all streams."""
+        return await self.exchange(*(WorkerAck(path, grant.tail) for path, grant in self.held.items()), take=take)
 
 
 async def respond_done(_: dict[str, Any]) -> WebhookResponse:

@@ -1,14 +1,16 @@
 """Tests that compaction bounds a subscription's log without changing the state that readers derive from it."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
+from durable_streams_client.types import Checkpoint, Narrowing, WorkerAck
 from durable_streams_cluster.features.subscriptions import compactor
 from durable_streams_cluster.features.subscriptions.indexed import LOG_PREFIX, IndexedSubscription
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.metadata import StreamMeta
-from tests.cluster.features.subscriptions.harness import SubscriptionNode, pull_spec, subscription_node
+from tests.cluster.features.subscriptions.harness import ScriptedWorker, SubscriptionNode, pull_spec, subscription_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -18,6 +20,9 @@ def state(subscription: IndexedSubscription) -> object:
         subscription.definition,
         subscription.lease,
         subscription.links,
+        subscription.is_shared,
+        subscription.claims,
+        subscription.holders,
         list(subscription.pending),
         subscription.offset,
     )
@@ -59,3 +64,26 @@ async def test_busy_log_stays_small_and_replays_to_same_state(
             await reader.index.catch_up("sub")
             assert state(reader.index.by_name["sub"]) == state(subscription)
             reader.stop()
+
+
+async def test_snapshot_keeps_claims_and_narrowings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compactor, "COMPACTION_THRESHOLD_BYTES", 2000)
+    async with subscription_node() as node:
+        await node.write("wake")
+        await node.request("create", body=pull_spec(shared=True, lease_ttl_ms=60_000))
+        await node.write("a/1", 1)
+        ada = ScriptedWorker(node, "Ada")
+        ada.request = replace(ada.request, uses_batches=True)
+        await ada.take()
+        await ada.exchange(WorkerAck("a/1", "-1", Checkpoint(1, 0, 1, "KeyError"), 0, Narrowing(4, 2)), take=1)
+        bob = ScriptedWorker(node, "Bob")
+        for number in range(20):
+            await node.write("a/2", number)
+            await bob.finish(take=1)
+            await asyncio.sleep(0.1)
+        assert log_meta(node).compacted_prefix is not None
+        reader = SubscriptionNode(node.world, seed=2)
+        await reader.index.catch_up("sub")
+        assert state(reader.index.by_name["sub"]) == state(node.index.by_name["sub"])
+        assert await ScriptedWorker(reader, "Eve").take() == []
+        reader.stop()

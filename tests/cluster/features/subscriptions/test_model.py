@@ -19,6 +19,7 @@ from durable_streams_cluster.features.subscriptions.model import (
     SubscriptionLink,
     decode,
     encode,
+    extend,
     snapshot_records,
 )
 from durable_streams_cluster.streams.metadata import Generation
@@ -94,7 +95,8 @@ def test_stored_format_is_stable() -> None:
         b'"dead_letters":4},5,6,7]],"c":null},"write_id":"me"}'
     )
     assert encode(change) == text
-    assert decode(text + b"," + encode(Change(write_id="you"))) == [change, Change(write_id="you")]
+    assert encode(extend(change)) == text, "feature level 2 reads a record that uses no addition"
+    assert decode(text + b"," + encode(Change(write_id="you"))) == [extend(change), extend(Change(write_id="you"))]
 
 
 @pytest.mark.parametrize(

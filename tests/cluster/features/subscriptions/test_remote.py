@@ -113,7 +113,6 @@ async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
         grant, retried = [json.loads((await handler.handle(claim))[1]) for handler in (remote, node.handler)]
         assert grant | {"token": ""} == retried | {"token": ""}  # A token's expiry depends on the time.
         assert (await check(409, replace(claim, idempotency_key="other")))["error"]["current_holder"] == "Ada"
-        await check(200, make_request("read"))
 
         lease = {"wake_id": grant["wake_id"], "generation": grant["generation"]}
         valid_token = grant["token"]
@@ -129,6 +128,18 @@ async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
         await check(200, make_request("ack", "sub", lease | {"acks": acks, "done": True}, valid_token, key="ack"))
         await check(204, make_request("release", "sub", lease, valid_token, key="ack"))
         await check(409, make_request("release", "sub", lease, valid_token, key="other"))
+        await check(200, make_request("read"))  # No stream waits now, so the response does not depend on the time.
+
+        await check(403, make_request("share", **EVE))
+        await check(204, make_request("share", **ADA))
+        await check(200, make_request("create", "sub", pull_spec(lease_ttl_ms=600_000, description="", shared=True)))
+        await node.write("c", 2)
+        exchange = {"worker": "Ada", "claim_id": "claim", "sequence": 1, "take": 1}
+        _, granted = await remote.handle(make_request("exchange", "sub", exchange))
+        assert [each["path"] for each in json.loads(granted)["grants"]] == ["c"]
+        assert (await check(200, make_request("read")))["workers"] == [{"name": "Ada", "streams": ["c"]}]
+        await check(409, make_request("exchange", "sub", exchange))
+        await check(400, make_request("exchange", "sub", exchange | {"sequence": 10**30}))
         await check(204, make_request("delete", **ADA))
 
 
@@ -196,6 +207,34 @@ async def test_rpc_checks_the_scopes_of_its_caller_and_uses_the_url_of_the_node(
 
         info = (await stub.CreateSubscription(request, metadata=token_metadata("read+subscribe:a/"))).subscription
         assert (info.jwks_url, info.lease_ttl_ms) == (f"{NODE_URL}/__ds/jwks.json", 30_000)
+
+
+async def test_rpcs_share_a_subscription_and_exchange_its_streams() -> None:
+    async with serve_node(None) as (node, target), grpc.aio.insecure_channel(target) as channel:
+        stub = SubscriptionsStub(channel)
+        await node.request("create", body=pull_spec(lease_ttl_ms=600_000))
+        await stub.ShareSubscription(pb.ShareSubscriptionRequest(subscription_id="sub"))
+        await node.write("a/1", 1)
+        await node.write("a/2", 1)
+        request = partial(pb.ExchangeRequest, subscription_id="sub", worker="Ada", claim_id="claim", uses_batches=True)
+        first = await stub.Exchange(request(sequence=1, take=1))
+        (grant,) = first.grants
+        assert (grant.path, grant.offset, grant.tail, grant.is_started) == ("a/1", "-1", await node.tail("a/1"), True)
+        assert (first.shared, first.has_more, first.lease_ttl_ms) == (True, True, 600_000)
+        info = (await stub.GetSubscription(pb.GetSubscriptionRequest(subscription_id="sub"))).subscription
+        assert (info.shared, list(info.workers)) == (True, [pb.WorkerInfo(name="Ada", streams=["a/1"])])
+
+        checkpoint = pb.Checkpoint(checksum=7, failures=1, error="KeyError")
+        ack = pb.StreamAck(path="a/1", offset="-1", checkpoint=checkpoint, narrowing=pb.Narrowing(suspects=4, limit=2))
+        second = await stub.Exchange(request(sequence=2, acks=[ack], take=2))
+        assert [each.path for each in second.grants] == ["a/2", "a/1"]
+        assert (second.grants[1].checkpoint, second.grants[1].narrowing) == (checkpoint, ack.narrowing)
+        assert second.generation > first.generation
+
+        _, error = await expect_error(stub.Exchange(request(sequence=2)))
+        detail = pb.SubscriptionError()
+        assert error.detail.Unpack(detail)
+        assert detail.code == pb.SubscriptionError.FENCED
 
 
 @pytest.mark.parametrize(

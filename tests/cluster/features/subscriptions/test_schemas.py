@@ -15,7 +15,8 @@ PULL = {"type": "pull-wake", "wake_stream": "wake/pool"}
 
 
 def normalize(**fields: Any) -> CanonicalSpec:
-    return validation.normalize_spec(schemas.decode_spec(json.dumps(fields).encode()), 1024)
+    spec, _ = schemas.decode_create(json.dumps(fields).encode())
+    return validation.normalize_spec(spec, 1024)
 
 
 def test_normalizes_spec() -> None:
