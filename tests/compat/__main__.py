@@ -34,6 +34,7 @@ def generate(folder: Path) -> dict[str, object]:
         asyncio.run(content.write_lifetimes(node))
         asyncio.run(content.write_job(node, "job/before-split"))
         asyncio.run(content.write_subscriptions(node))
+        asyncio.run(content.write_shared_subscription(node))
         asyncio.run(content.write_compacted_data(node))
         upstream_url, recording = asyncio.run(content.record_response(node))
         content.sync_postgres(node)

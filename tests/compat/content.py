@@ -20,6 +20,7 @@ from tests.compat.deployment import (
     LIMITED_TOKEN,
     TEXT,
     FixtureNode,
+    exchange,
     producer_headers,
     request_through_proxy,
 )
@@ -128,6 +129,25 @@ async def write_subscriptions(node: FixtureNode) -> None:
         await job.append("pending")
         await (await client.subscription("jobs").claim("worker")).ack({job.path: offset}, done=True)
         await client.subscription("claimed").claim("worker")
+
+
+async def write_shared_subscription(node: FixtureNode) -> None:
+    """Write a shared subscription with a live claim, an interrupted attempt, a narrowed cursor and a waiting stream."""
+    async with node.client() as client:
+        await client.subscription("shared").create("queue/*", shared=True, lease_s=600)
+        for name in ("held", "interrupted", "narrowed"):
+            await client.stream(f"queue/{name}").create(content_type=JSON, body=b"[1,2,3]")
+        exchange(node, "shared", "worker", 1, take=3).raise_for_status()
+        await client.stream("queue/waiting").create(content_type=JSON, body="pending")
+    interrupted = {"path": "queue/interrupted", "offset": "-1", "checkpoint": {"checksum": 1, "running": True}}
+    narrowed = {
+        "path": "queue/narrowed",
+        "offset": "-1",
+        "checkpoint": {"checksum": 1, "processed": 1},
+        "narrowing": {"suspects": 2, "limit": 1},
+    }
+    acks = [interrupted, narrowed]
+    exchange(node, "shared", "worker", 2, acks=acks, keep=["queue/held"], uses_batches=True).raise_for_status()
 
 
 async def write_compacted_data(node: FixtureNode) -> None:

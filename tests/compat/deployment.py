@@ -102,6 +102,13 @@ def producer_headers(producer_id: str, seq: int) -> dict[str, str]:
     return {"content-type": TEXT, "producer-id": producer_id, "producer-epoch": "3", "producer-seq": str(seq)}
 
 
+def exchange(node: FixtureNode, subscription: str, worker: str, sequence: int, **fields: Any) -> httpx.Response:
+    """Send an exchange for the claim that is named after its worker."""
+    body = {"worker": worker, "claim_id": worker, "sequence": sequence, **fields}
+    with node.http() as http:
+        return http.post(f"/v1/stream/__ds/subscriptions/{subscription}/exchange", json=body)
+
+
 def request_through_proxy(node: FixtureNode, upstream_url: str) -> str:
     """Send a named request, and return the path and query of its recording."""
     headers = {"upstream-url": upstream_url, "upstream-method": "POST", "durable-request": "named"}
