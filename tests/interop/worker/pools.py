@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 from collections.abc import AsyncIterator, Callable, Sequence
 from subprocess import PIPE
 from typing import NamedTuple
@@ -10,10 +11,22 @@ from uuid import uuid4
 from durable_streams_client import Client
 
 
+class Options(NamedTuple):
+    concurrency: int
+    max_attempts: int = 5
+    handler: str = "cooperative"
+    """A ``cooperative`` handler ends when it is interrupted, and a ``stubborn`` one does not."""
+    timeout_s: float = 600
+    drain_s: float = 0
+    min_late_wait_s: float = 60
+    """It replaces the minute for which a worker waits for a handler after its timeout."""
+
+
 class Run(NamedTuple):
     path: str
     worker: int
     attempt: int
+    generation: int
     others: set[str]
     """The runs of the same worker that were in progress at the start."""
 
@@ -25,6 +38,7 @@ class Pools:
         starts: Every run that has started.
         running: The runs in progress by path, oldest first.
         finished: The paths of the runs that the test has ended.
+        events: The other reports of the workers, such as warnings.
     """
 
     def __init__(self, client: Client, command: Sequence[str]) -> None:
@@ -38,23 +52,35 @@ class Pools:
         self.starts: list[Run] = []
         self.running: dict[str, Run] = {}
         self.finished: set[str] = set()
+        self.events: list[str] = []
 
-    async def subscribe(self, *tenants: str, lease_s: float = 30) -> None:
+    async def subscribe(self, *tenants: str, pattern: str = "*", **options) -> None:
         for tenant in tenants:
             name = self.prefix + tenant
-            await self.client.subscription(name).create(f"{name}/*", wake_stream=self._wake_stream, lease_s=lease_s)
+            await self.client.subscription(name).create(f"{name}/{pattern}", wake_stream=self._wake_stream, **options)
 
-    async def submit(self, *paths: str) -> None:
+    async def submit(self, *paths: str, body: bytes = b"1") -> None:
         for path in paths:
-            await self.client.stream(self.prefix + path).create(content_type="application/json", body=b"1")
+            await self.client.stream(self.prefix + path).create(content_type="application/json", body=body)
+
+    async def read(self, tenant: str):
+        return await self.client.subscription(self.prefix + tenant).read()
+
+    async def read_checkpoint(self, path: str):
+        streams = (await self.read(path.partition("/")[0])).streams
+        return next(stream.checkpoint for stream in streams if stream.path == self.prefix + path)
+
+    async def read_dead_letters(self, path: str) -> list[dict]:
+        letters = f"{self.prefix}{path}.dead-letters/{self.prefix}{path.partition('/')[0]}"
+        return (await self.client.stream(letters).read_all()).json()
 
     async def count_dead_letters(self, tenant: str) -> dict[str, int]:
-        streams = (await self.client.subscription(self.prefix + tenant).read()).streams
+        streams = (await self.read(tenant)).streams
         return {stream.path.removeprefix(self.prefix): stream.checkpoint.dead_letters for stream in streams}
 
-    async def add_worker(self, concurrency: int, max_attempts: int = 5) -> int:
+    async def add_worker(self, concurrency: int, max_attempts: int = 5, **options) -> int:
         """Start a worker, and return its number."""
-        arguments = [*self._command, self._wake_stream, str(concurrency), str(max_attempts)]
+        arguments = [*self._command, self._wake_stream, json.dumps(Options(concurrency, max_attempts, **options)._asdict())]
         worker = len(self._processes)
         self._processes.append(await asyncio.create_subprocess_exec(*arguments, stdin=PIPE, stdout=PIPE))
         reader = asyncio.create_task(self._read_events(worker, concurrency))
@@ -70,9 +96,14 @@ class Pools:
         await process.wait()
         self.running = {path: run for path, run in self.running.items() if run.worker != worker}
 
-    def finish(self, path: str) -> None:
-        """Let a run succeed."""
-        self._processes[self.running.pop(path).worker].stdin.write(f"{self.prefix}{path}\n".encode())
+    async def stop(self, worker: int) -> None:
+        """Start the drain of a worker."""
+        self._processes[worker].stdin.write(b"stop\n")
+        await self.wait_until(lambda: "draining" in self.events)
+
+    def finish(self, path: str, command: str = "finish") -> None:
+        """Let a run succeed, or ``cancel`` it from within."""
+        self._processes[self.running.pop(path).worker].stdin.write(f"{command} {self.prefix}{path}\n".encode())
         self.finished.add(path)
 
     async def finish_next(self) -> None:
@@ -98,15 +129,19 @@ class Pools:
 
     async def _read_events(self, worker: int, concurrency: int) -> None:
         async for line in self._processes[worker].stdout:
-            event, path, attempt = line.decode().replace(self.prefix, "").split()
+            report = json.loads(line.decode().replace(self.prefix, ""))
+            event = report["event"]
+            path = report.get("path")
             if event == "start":
                 others = {run.path for run in self.running.values() if run.worker == worker}
                 assert path not in self.running, f"{path} runs twice"
                 assert len(others) < concurrency
-                self.running[path] = Run(path, worker, int(attempt), others)
+                self.running[path] = Run(path, worker, report["attempt"], report["generation"], others)
                 self.starts.append(self.running[path])
-            else:
+            elif event == "end":
                 self.running.pop(path, None)
+            else:
+                self.events.append(event)
             self._changed.set()
         raise AssertionError(f"worker {worker} has exited")
 

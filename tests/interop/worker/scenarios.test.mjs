@@ -54,22 +54,21 @@ test("a create fails with the remedy unless it resumes a suspended subscription"
   assert.equal(await readStatus(), "active");
 });
 
-test("a stop releases the lease and does not count as a failure", async () => {
-  await subscribe("stops");
-  await append("stops/a", "one", "two", "stop");
-  await work("stops", (item, stop) => {
-    if (item.json() === "two") stop.abort();
-    item.signal.throwIfAborted();
-  });
-  assert.equal((await read("__ds/subscriptions/stops")).holder, null);
-  assert.deepEqual(await work("stops"), ["two 1"]);
+test("a subscription is shared by its creation or later, and a repeated create leaves it shared", async () => {
+  await subscribe("born-shared", { shared: true });
+  await subscribe("made-shared");
+  assert.equal((await read("__ds/subscriptions/made-shared")).shared, false);
+  await server.shareSubscription(cluster, "made-shared");
+  for (const id of ["born-shared", "made-shared"]) {
+    await subscribe(id);
+    assert.equal((await read(`__ds/subscriptions/${id}`)).shared, true);
+  }
 });
 
-test("a handler that hangs is dead-lettered", async () => {
-  await subscribe("hangs");
-  await append("hangs/a", "hang", "stop");
-  assert.deepEqual(await work("hangs", () => new Promise(() => {}), { timeoutMs: 20 }), ["hang 1", "hang 2"]);
-  assert.equal((await read("hangs/a.dead-letters/hangs"))[0].error, "TimeoutError");
+test("a create fails if the server ignores the request to share", async () => {
+  const older = new server.Cluster({ url, fetch: async () => Response.json({ status: "active" }) });
+  const creating = server.createSubscription(older, "old", { pattern: "old/*", shared: true });
+  await assert.rejects(creating, { code: "upgrade_incomplete", message: /is not shared/ });
 });
 
 test("a stream does not expire during a handler call that outlasts its TTL", async () => {
@@ -153,13 +152,14 @@ test("an outage that outlasts the lease neither repeats a message nor counts aga
   await append("outage/a", "one", "two", "stop");
   let isDown = false;
   const proxy = async (target, init) => (isDown ? new Response("Bad Gateway", { status: 502 }) : fetch(target, init));
+  const lost = Promise.withResolvers();
   async function handle(item) {
     if (item.json() !== "one") return;
     isDown = true;
-    await once(item.signal, "abort");
+    await lost.promise;
     isDown = false;
   }
-  const options = { cluster: new server.Cluster({ url, signingKey, fetch: proxy }) };
+  const options = { cluster: new server.Cluster({ url, signingKey, fetch: proxy }), onWarning: lost.resolve };
   assert.deepEqual(await work("outage", handle, options), ["one 1", "two 1"]);
 });
 
@@ -176,14 +176,14 @@ test("a handler's append with an unknown outcome does not count against the mess
 test("lost responses repeat no message and no dead letter", async () => {
   await subscribe("lossy");
   await append("lossy/a", "one", "poison", "stop");
-  const answered = new Set();
-  async function loseFirstResponse(target, init) {
+  const counts = new Map();
+  async function loseEveryThirdResponse(target, init) {
     const response = await fetch(target, init);
-    if (init.method !== "POST" || answered.has(init.body)) return response;
-    answered.add(init.body);
+    counts.set(target.pathname, (counts.get(target.pathname) ?? 0) + (init.method === "POST"));
+    if (init.method !== "POST" || counts.get(target.pathname) % 3 !== 1) return response;
     throw new TypeError("fetch failed");
   }
-  const options = { cluster: new server.Cluster({ url, signingKey, fetch: loseFirstResponse }) };
+  const options = { cluster: new server.Cluster({ url, signingKey, fetch: loseEveryThirdResponse }) };
   const seen = await work("lossy", (item) => assert.notEqual(item.json(), "poison"), options);
   assert.deepEqual(seen, ["one 1", "poison 1", "poison 2"]);
   assert.equal((await read("lossy/a.dead-letters/lossy")).length, 1);
@@ -191,8 +191,8 @@ test("lost responses repeat no message and no dead letter", async () => {
 
 test("trimmed data and a deleted stream are skipped", async () => {
   await subscribe("gone");
-  await append("gone/a", "one");
   await append("gone/b", "deleted");
+  await append("gone/a", "one");
   const trimmed = await append("gone/a", "trimmed");
   await append("gone/a", "two", "stop");
   async function handle(item) {
@@ -203,7 +203,7 @@ test("trimmed data and a deleted stream are skipped", async () => {
   let isDeleted = false;
   async function deleteAfterClaim(target, init) {
     const response = await fetch(target, init);
-    if (target.pathname.endsWith("/claim") && !isDeleted) {
+    if (target.pathname.endsWith("/exchange") && !isDeleted) {
       isDeleted = true;
       await cluster.request("DELETE", "gone/b");
     }
@@ -212,7 +212,7 @@ test("trimmed data and a deleted stream are skipped", async () => {
   const warnings = [];
   const onWarning = (message) => warnings.push(message);
   const options = { cluster: new server.Cluster({ url, signingKey, fetch: deleteAfterClaim }), onWarning };
-  assert.deepEqual(await work("gone", handle, options), ["one 1", "two 1"]);
+  assert.deepEqual(await work("gone", handle, { ...options, concurrency: 1 }), ["one 1", "two 1"]);
   assert.ok(warnings.includes("unprocessed data was deleted; skipping it"));
 });
 

@@ -1,44 +1,14 @@
-"""The same scenarios for ``Worker.run`` and ``runWorkerPool``, with real processes."""
+"""The scheduling of ``Worker.run`` and ``runWorkerPool``, with real processes."""
 
-import sys
 from collections import Counter
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from tests.interop.worker.pools import running_pools
-from tests.support import npm
 from tests.support.cluster_process import kill, running_cluster
-from tests.support.server_process import LOOPBACK, running_server
 
-pytestmark = [pytest.mark.nightly(part="interop"), pytest.mark.loop("asyncio", timeout_s=180)]
+pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=180)]
 
-HERE = Path(__file__).parent
 SHORT_LEASE_S = 3
-
-
-@pytest.fixture(scope="module")
-def server():
-    with running_server("--in-memory") as node:
-        yield node
-
-
-@pytest.fixture(scope="module", params=["python", "javascript"])
-def connect(request) -> Iterator:
-    """Yield a function that takes the gRPC targets and the URLs of a cluster, and returns ``running_pools``."""
-    if request.param == "python":
-        script = str(HERE / "pool_worker.py")
-        yield lambda targets, _: running_pools(targets, [sys.executable, script, ",".join(targets)])
-        return
-    with npm.workspace(HERE / "pool_worker.mjs") as folder:
-        script = str(folder / "pool_worker.mjs")
-        yield lambda targets, urls: running_pools(targets, [*npm.commands()[0], script, ",".join(urls)])
-
-
-@pytest.fixture
-def open_pools(server, connect):
-    return connect([f"{LOOPBACK}:{server.ports['grpc']}"], [server.url])
 
 
 def list_runs(tenants: str, count: int) -> list[str]:
@@ -79,6 +49,7 @@ async def test_messages_of_lost_worker_run_first_and_concurrently(open_pools):
         assert {path: run.attempt for path, run in pools.running.items()} == {"a/x": 2, "a/y": 2}
 
 
+@pytest.mark.nightly(part="interop")
 @pytest.mark.parametrize(("max_attempts", "shared_crashes"), [(1, 2), (2, 2), (5, 4)])
 async def test_crashing_message_is_the_only_dead_letter(open_pools, max_attempts, shared_crashes):
     async with open_pools as pools:
@@ -137,10 +108,12 @@ async def test_worker_gives_up_all_backlogs_but_one(open_pools):
         assert Counter(run.worker for run in pools.running.values()) == {0: 6, 1: 6, 2: 6}
 
 
-async def test_no_run_is_in_two_workers_on_two_shards_through_leader_kills(connect):
+@pytest.mark.nightly(part="interop")
+@pytest.mark.parametrize("shared", [False, True], ids=["unshared", "shared"])
+async def test_no_run_is_in_two_workers_on_two_shards_through_leader_kills(open_cluster_pools, shared):
     with running_cluster(shards=2) as cluster:
-        async with connect(cluster.targets, cluster.urls) as pools:
-            await pools.subscribe(*"abcd")
+        async with open_cluster_pools(cluster.targets, cluster.urls) as pools:
+            await pools.subscribe(*"abcd", shared=shared)
             prefixes = [pools.prefix + run for run in list_runs("abcd", 4)]
             paths = {cluster.path_on(shard, name).removeprefix(pools.prefix) for name in prefixes for shard in (0, 1)}
             for tenants in ("ab", "cd"):  # The first worker is full when the other subscriptions get work.

@@ -46,7 +46,7 @@ const RELEASE_TIMEOUTS = { timeoutMs: 0, attemptTimeoutMs: 1500 };
 const WORKER_LEASE_MS = 10_000;
 /** The number of failures after which a job is dead-lettered. With the default delay, they take about an hour. */
 const MAX_FAILED_DELIVERIES = 10;
-/** A delivery whose hook hangs holds its slot for this long, and delays a delivery that must run alone. */
+/** A delivery whose hook hangs holds its slot for a minute more than this, and delays one that must run alone. */
 const DELIVERY_TIMEOUT_MS = 30_000;
 const CONCURRENT_DELIVERIES = 100;
 const MIN_RESTART_DELAY_MS = 1000;

@@ -1,8 +1,8 @@
 // Attempts to process a message: counting, backoff and the decision to give up. The rules are those of the Python
 // SDK's `subscriptions.attempts`, so workers in both languages can serve one subscription.
 //
-// The worker stores a checkpoint before each attempt, which also acknowledges the previous message. If the message
-// kills the process, the next worker finds the attempt still running, and counts it as a failure.
+// A running checkpoint is stored before each attempt, by the grant or with the acknowledgement of the previous message.
+// If the message kills the process, the next worker finds it, and counts the attempt as a failure.
 //
 // A crash counts against every message in flight, so it proves nothing about one of them. A message is therefore
 // dead-lettered for a crash only if it ran alone. With T = max(2, maxAttempts - 1):
@@ -15,16 +15,13 @@
 //
 // Only the loss of an attempt that ran alone raises the count beyond T.
 
+import { sleep } from "../../connection/abort.js";
 import { ClusterError } from "../cluster.js";
+import { keepAlive } from "../keep-alive.js";
 import { Append, writeDeadLetter } from "./appends.js";
+import { callHandler } from "./handlers.js";
+import { PAUSE_MS, parseJson, REQUEST_OPTIONS } from "./requests.js";
 
-/** The time after which a stream starts no further message while other streams wait. */
-const TURN_MS = 250;
-/**
- * The number of messages for which a turn may exceed `TURN_MS`, unless its handler has used that time. A turn can cost
- * a claim and a release. On a slow server, shorter turns would add that load to every message.
- */
-const MIN_TURN_MESSAGES = 16;
 const MAX_DELAY_MS = 600_000;
 /** The backoff of a stream whose next append is lost, or is in a bucket that is unavailable. */
 const UNREADABLE_BACKOFF_MS = 60_000;
@@ -33,7 +30,7 @@ const WORKER_LOST = "WorkerLost: the worker crashed, hung or was disconnected du
 const UNWRITABLE = "; cannot write the dead-letter stream (fix this, or skip the message): ";
 /** The errors that are not temporary, but are no fault of the message either. */
 const OUTAGE_CODES = ["quota_exceeded", "outcome_unknown"];
-const NO_CHECKPOINT = { checksum: 0, processed: 0, failures: 0, error: "", running: false, dead_letters: 0 };
+export const NO_CHECKPOINT = { checksum: 0, processed: 0, failures: 0, error: "", running: false, dead_letters: 0 };
 
 /**
  * @typedef {object} WorkItem One message of a JSON stream, or one append of any other stream.
@@ -44,8 +41,9 @@ const NO_CHECKPOINT = { checksum: 0, processed: 0, failures: 0, error: "", runni
  * @property {string} nextOffset The offset just after the append that contains the message.
  * @property {number} index The position in that append. With `path` and `nextOffset`, it identifies the message.
  * @property {number} attempt One more than the number of the message's failed attempts.
- * @property {number} generation The lease's generation, which can fence writes to other systems.
- * @property {AbortSignal} signal Aborted if the attempt times out, the lease is lost or the worker stops.
+ * @property {number} generation It increases with every grant, so it can fence writes to other systems.
+ * @property {AbortSignal} signal Aborted if the attempt times out, the lease is lost or the worker stops. If the
+ *   handler has read this property, the message is then repeated, even if the handler returns.
  */
 
 /**
@@ -53,266 +51,241 @@ const NO_CHECKPOINT = { checksum: 0, processed: 0, failures: 0, error: "", runni
  * @typedef {{checksum: number, processed: number, failures: number, error: string, running: boolean,
  *   dead_letters: number}} Checkpoint
  */
-/** @typedef {{offset: string, checkpoint: Checkpoint, retry_after_ms: number}} Cursor */
 /** @typedef {{path: string, acked_offset: string, tail_offset: string, checkpoint?: Checkpoint}} PendingStream */
 
-/** The attempts on one stream under one lease. */
+/** The attempts on one stream, from its grant until `close` returns it. */
 export class StreamAttempts {
+  #pool;
   #claim;
-  #tail;
-  /** @type {Cursor} */
-  #cursor;
-  /** The time that the handler has used in the current turn. */
-  #handlerMs = 0;
+  #stream;
+  #closing = Promise.withResolvers();
+  /** @type {Append | undefined} */
+  #append;
+  #offset;
+  #checkpoint;
+  /** The time for which the server must withhold the stream after its return. */
+  #backoffMs;
+  #isStartStored;
+  /** Whether the server may have the start of an attempt that has not ended. */
+  #isRunning;
+  #isStopped = false;
+  #countsAsCrash = false;
 
   /**
+   * @param {import("./pool.js").Pool} pool
    * @param {import("./claim.js").Claim} claim
-   * @param {PendingStream} stream
+   * @param {import("./claim.js").HeldStream} stream
    */
-  constructor(claim, stream) {
+  constructor(pool, claim, stream) {
+    const { grant } = stream;
+    const unsent = claim.recall(grant);
+    this.#pool = pool;
     this.#claim = claim;
-    this.#tail = stream.tail_offset;
-    this.path = stream.path;
-    const checkpoint = { ...NO_CHECKPOINT, ...stream.checkpoint };
-    this.#cursor = { offset: stream.acked_offset, checkpoint, retry_after_ms: 0 };
-    const unsent = claim.unsent.get(this.path);
-    if (unsent && !isBefore(unsent, this.#cursor)) {
-      this.#cursor = unsent;
-      return;
+    this.#stream = stream;
+    this.#offset = (unsent ?? grant).offset;
+    this.#checkpoint = (unsent ?? grant).checkpoint;
+    this.#backoffMs = unsent?.retry_after_ms ?? 0;
+    this.#isStartStored = grant.is_started && !unsent;
+    this.#isRunning = grant.is_started || grant.checkpoint.running;
+    if (this.#checkpoint.running) {
+      const isCounted = this.mustRunAlone || this.#checkpoint.failures < this.#isolationFailures;
+      this.#update({ running: false, failures: this.#checkpoint.failures + Number(isCounted), error: WORKER_LOST });
     }
-    claim.unsent.delete(this.path);
-    if (checkpoint.running) {
-      const isCounted = this.mustRunAlone || checkpoint.failures < this.#isolationFailures;
-      const failures = checkpoint.failures + (isCounted ? 1 : 0);
-      this.#cursor.checkpoint = { ...checkpoint, running: false, failures, error: WORKER_LOST };
-    }
+    // An expiry during a long attempt would delete the stream's unprocessed messages.
+    keepAlive(pool.cluster, grant.path, this.#closing.promise).catch((error) => {
+      stream.warn("cannot renew the TTL of a stream", error);
+    });
   }
 
-  /** Whether a worker was lost during the next message's last attempt. */
-  get wasLost() {
-    return this.#cursor.checkpoint.error === WORKER_LOST;
+  /** Whether this grant allows another attempt. */
+  get hasWork() {
+    return this.#isPending && !this.#isStopped && !this.#stream.signal.aborted;
   }
 
-  /** Whether the next attempt must be the worker's only one, to show if the message causes the crashes. */
+  /** Whether the next attempt decides if the message kills its worker, and must therefore run alone. */
   get mustRunAlone() {
-    return this.wasLost && this.#cursor.checkpoint.failures === this.#isolationFailures;
+    return this.#wasLost && this.#checkpoint.failures === this.#isolationFailures;
+  }
+
+  get #isPending() {
+    return this.#offset < this.#stream.grant.tail && this.#backoffMs === 0;
+  }
+
+  get #wasLost() {
+    return this.#checkpoint.error === WORKER_LOST;
   }
 
   get #isolationFailures() {
-    return Math.max(2, this.#claim.options.maxAttempts - 1);
+    return Math.max(2, this.#pool.options.maxAttempts - 1);
   }
 
   get #isExhausted() {
-    const { failures } = this.#cursor.checkpoint;
-    return this.wasLost ? failures > this.#isolationFailures : failures >= this.#claim.options.maxAttempts;
+    const { failures } = this.#checkpoint;
+    return this.#wasLost ? failures > this.#isolationFailures : failures >= this.#pool.options.maxAttempts;
   }
 
-  get #hasWork() {
-    return this.#cursor.offset < this.#tail && this.#cursor.retry_after_ms === 0;
+  /** Start an attempt on the next message. Return false if there is none, or if it needs no attempt. */
+  async start() {
+    this.#append ??= await this.#readAppend();
+    const append = this.#append;
+    if (!append) return false;
+    // An operator may have skipped the append's last message.
+    if (this.#checkpoint.processed >= append.messageCount) this.#advance(append);
+    else if (this.#isExhausted) await this.#deadLetter(append);
+    else if (this.#isStartStored || (await this.store({ isRunning: true }))) return this.hasWork;
+    return false;
   }
 
-  /**
-   * Process messages for one turn, and store the cursor.
-   * @returns {Promise<boolean>} Whether the stream needs another turn.
-   * @throws {ClusterError} A request has failed. A later claim hands out the stream again.
-   */
-  async serveTurn() {
-    const isAlone = this.mustRunAlone;
-    let append = this.#hasWork ? await this.#readAppend() : undefined;
-    const endMs = performance.now() + TURN_MS;
-    this.#handlerMs = 0;
-    for (let count = 1; append && !this.#claim.signal.aborted; count++) {
-      const offset = this.#cursor.offset;
-      await this.#processMessage(append);
-      const isUsedUp = count >= MIN_TURN_MESSAGES && performance.now() >= endMs;
-      if (!this.#hasWork || isAlone || isUsedUp || this.#handlerMs >= TURN_MS) break;
-      if (this.#cursor.offset !== offset) append = await this.#readAppend();
-    }
-    if (this.#claim.unsent.has(this.path)) await this.#claim.store(this.path, this.#cursor);
-    return append !== undefined && this.#hasWork;
-  }
-
-  /** @param {Append} append */
-  async #processMessage(append) {
-    const { checksum, dead_letters } = this.#cursor.checkpoint;
-    if (checksum !== append.checksum) this.#record({ ...NO_CHECKPOINT, checksum: append.checksum, dead_letters });
-    if (this.#cursor.checkpoint.processed >= append.messageCount) {
-      this.#succeed(append); // An operator has skipped the append's last message.
-    } else if (this.#isExhausted) {
-      await this.#deadLetter(append);
-    } else {
-      await this.#attempt(append);
-    }
-  }
-
-  /** @param {Append} append */
-  async #attempt(append) {
-    const claim = this.#claim;
-    const { checkpoint } = this.#cursor;
-    this.#record(checkpoint); // If the request fails, this cursor tells the next claim that no attempt has started.
-    await claim.store(this.path, { ...this.#cursor, checkpoint: { ...checkpoint, running: true } });
-    try {
-      await this.#callHandler(append);
-      this.#succeed(append);
-    } catch (error) {
-      if (!claim.signal.aborted) this.#fail(error);
-      else if (!claim.wasLostByStall) this.#record(checkpoint); // Blocking the event loop counts like a crash.
-    }
-  }
-
-  /** @param {Append} append */
-  async #callHandler(append) {
-    const { subscription, generation, handler, options, signal } = this.#claim;
-    signal.throwIfAborted();
-    const { processed, failures } = this.#cursor.checkpoint;
-    const data = append.message(processed);
-    const controller = new AbortController();
+  /** Call the handler for the attempt that has started, and record its outcome. */
+  async finish() {
+    const append = /** @type {Append} */ (this.#append);
+    const { handler, timeoutMs } = this.#pool.options;
+    const { grant, generation, signal } = this.#stream;
+    const data = append.message(this.#checkpoint.processed);
     const work = {
-      subscription,
-      path: this.path,
+      subscription: this.#claim.subscription,
+      path: grant.path,
       data,
-      json: () => JSON.parse(new TextDecoder().decode(data)),
+      json: () => parseJson(data),
       nextOffset: append.nextOffset,
-      index: processed,
-      attempt: failures + 1,
+      index: this.#checkpoint.processed,
+      attempt: this.#checkpoint.failures + 1,
       generation,
-      signal: controller.signal,
     };
-    let timer;
-    const timeout = new Promise((_, reject) => {
-      timer = setTimeout(() => {
-        const error = new DOMException(`the attempt exceeded timeoutMs (${options.timeoutMs})`, "TimeoutError");
-        reject(error);
-        controller.abort(error);
-      }, options.timeoutMs);
-    });
-    this.#claim.attempts.add(controller);
-    const startMs = performance.now();
-    try {
-      await Promise.race([timeout, handler(work)]);
-    } finally {
-      this.#handlerMs += performance.now() - startMs;
-      clearTimeout(timer);
-      this.#claim.attempts.delete(controller);
-    }
+    const { type, error } = await callHandler(handler, work, timeoutMs, signal);
+    if (type === "succeeded") this.#advance(append);
+    else if (type === "failed") this.#fail(error);
+    else this.#countsAsCrash = this.#claim.stalled.has(grant.path);
   }
 
-  /**
-   * Move past the current message.
-   * @param {Append} append
-   */
-  #succeed(append) {
-    const { checksum, processed, dead_letters } = this.#cursor.checkpoint;
-    if (processed + 1 < append.messageCount) {
-      this.#record({ ...NO_CHECKPOINT, checksum, processed: processed + 1, dead_letters });
-    } else {
-      this.#cursor = { ...this.#cursor, offset: append.nextOffset };
-      this.#record({ ...NO_CHECKPOINT, dead_letters });
-    }
+  /** Store the cursor now. If the server cannot, return false, and leave the stream to a later grant. */
+  async store({ isRunning = false } = {}) {
+    if (this.#stream.signal.aborted) return false;
+    this.#isRunning = isRunning;
+    const result = await this.#claim.store(this.#buildAck());
+    if (result?.unstored.includes(this.#stream.grant.path)) await this.#leave();
+    return this.hasWork;
   }
 
-  /**
-   * Record a failure. It does not count against the message during an outage or a lack of quota.
-   * @param {unknown} error
-   */
-  #fail(error) {
-    const isOutage = error instanceof ClusterError && (error.isTemporary || OUTAGE_CODES.includes(error.code));
-    const failures = this.#cursor.checkpoint.failures + (isOutage ? 0 : 1);
-    const delayMs = failures < this.#claim.options.maxAttempts ? this.#backoffMs(failures) : 0;
-    this.#record({ ...this.#cursor.checkpoint, failures, error: describe(error) }, delayMs);
-    this.#claim.warn("failed to process message", { stream: this.path, error });
+  /** Return the stream. An attempt that has not ended counts as interrupted, unless it has blocked the event loop. */
+  close() {
+    this.#closing.resolve(undefined);
+    this.#isRunning &&= this.#isPending;
+    this.#claim.release(this.#stream.grant.path, this.#countsAsCrash ? undefined : this.#buildAck());
   }
 
-  /** @param {Append} append */
-  async #deadLetter(append) {
-    const { cluster, subscription, requestOptions } = this.#claim;
-    const { checkpoint } = this.#cursor;
-    // Store the last failure first. Otherwise, the next worker could process a message that is dead-lettered.
-    await this.#claim.store(this.path, this.#cursor);
-    try {
-      await this.#read("now"); // This fails if the stream was deleted, so that no copy of its message is stored.
-      await writeDeadLetter(cluster, `${this.path}.dead-letters/${subscription}`, append, checkpoint, requestOptions);
-    } catch (error) {
-      const cause = checkpoint.error.split(UNWRITABLE)[0] + UNWRITABLE + describe(error);
-      this.#record({ ...checkpoint, error: cause }, this.#backoffMs(checkpoint.failures));
-      this.#claim.warn("cannot write dead-letter stream", { stream: this.path, error });
-      return;
-    }
-    this.#record({ ...checkpoint, dead_letters: checkpoint.dead_letters + 1 });
-    this.#succeed(append);
-    this.#claim.warn("dead-lettered message", { stream: this.path });
+  #buildAck() {
+    const checkpoint = { ...this.#checkpoint, running: this.#isRunning };
+    return { path: this.#stream.grant.path, offset: this.#offset, checkpoint, retry_after_ms: this.#backoffMs };
   }
 
-  /** Return the next append, or undefined if there is none or it cannot be read. */
+  /** End this grant after a pause, because the next one may follow at once, and fail in the same way. */
+  async #leave(pauseMs = PAUSE_MS) {
+    this.#isStopped = true;
+    this.#isRunning = false;
+    await sleep(pauseMs, this.#stream.signal).catch(() => {});
+  }
+
   async #readAppend() {
-    try {
-      const append = await this.#readRetained();
-      return append.messageCount > 0 ? append : undefined;
-    } catch (error) {
-      if (!(error instanceof ClusterError)) throw error;
-      if ([404, 410].includes(error.status)) {
-        this.#claim.warn("unprocessed data was deleted; skipping it", { stream: this.path });
-        return undefined; // The next claim has the new offset, if work remains.
-      }
-      if (![400, 424, 503].includes(error.status)) throw error;
-      // The tail never depends on the bucket. If this fails too, the shard is down, and the stream needs no backoff.
-      await this.#read("now");
-      const { checkpoint } = this.#cursor;
-      const cause = `${error.code}: cannot read the next message`;
-      // The server ignores a checkpoint with the checksum 0.
-      this.#record({ ...checkpoint, checksum: checkpoint.checksum || 1, error: cause }, UNREADABLE_BACKOFF_MS);
-      this.#claim.warn("cannot read stream; backing off", { stream: this.path, error });
-      return undefined;
-    }
+    const append = await this.#readRetained().catch((error) => this.#handleReadError(error));
+    if (!append) return undefined;
+    if (append.messageCount === 0) return void (await this.#leave());
+    const { checksum, processed, dead_letters } = this.#checkpoint;
+    // If a grant has started the lost attempt, it had no checksum.
+    const isSame = checksum === append.checksum || (this.#wasLost && processed === 0);
+    this.#update({ ...(isSame ? {} : NO_CHECKPOINT), checksum: append.checksum, dead_letters });
+    return append;
   }
 
-  async #readRetained() {
-    try {
-      return await this.#read(this.#cursor.offset);
-    } catch (error) {
-      const isTrimmed = error instanceof ClusterError && error.code === "offset_gone";
-      const firstOffset = isTrimmed && error.headers.get("stream-first-offset");
-      if (!firstOffset) throw error;
-      this.#claim.warn("unprocessed data is no longer retained; skipping it", { stream: this.path });
-      return this.#read(firstOffset);
+  /** @param {any} error A failed read. It counts no failure against the message. */
+  async #handleReadError(error) {
+    if (this.#stream.signal.aborted) return;
+    if ([404, 410].includes(error?.status)) {
+      this.#stream.warn("unprocessed data was deleted; skipping it");
+      return this.#leave(0); // The next grant has the new offset, if work remains.
     }
+    try {
+      if (![400, 424, 503].includes(error?.status)) throw error;
+      await this.#read("now"); // The tail never depends on the bucket. If this fails too, the shard is down.
+    } catch {
+      this.#stream.warn("stream is unavailable; leaving its data to a later grant", error);
+      return this.#leave();
+    }
+    this.#stream.warn("cannot read stream; backing off", error);
+    // The server ignores a checkpoint with the checksum 0.
+    this.#update({ checksum: this.#checkpoint.checksum || 1, error: `${error.code}: cannot read the next message` });
+    this.#backoffMs = UNREADABLE_BACKOFF_MS;
+  }
+
+  #readRetained() {
+    return this.#read(this.#offset).catch((error) => {
+      const firstOffset = error?.code === "offset_gone" && error.headers.get("stream-first-offset");
+      if (!firstOffset) throw error;
+      this.#stream.warn("unprocessed data is no longer retained; skipping it");
+      return this.#read(firstOffset);
+    });
   }
 
   /** @param {string} offset */
   async #read(offset) {
-    const { cluster, requestOptions } = this.#claim;
+    const { grant, signal } = this.#stream;
     const query = { offset, limit: "1", paged: "true" };
-    const { headers, body } = await cluster.send("GET", this.path, { ...requestOptions, query });
-    // The body may be a Node.js `Buffer`, whose `slice` does not copy.
-    return new Append(headers, new Uint8Array(body));
+    const { headers, body } = await this.#pool.cluster.send("GET", grant.path, { ...REQUEST_OPTIONS, query, signal });
+    return new Append(headers, new Uint8Array(body)); // The `slice` of a Node.js `Buffer` does not copy.
   }
 
-  /** @param {number} failures */
-  #backoffMs(failures) {
-    return Math.ceil(Math.min(this.#claim.options.delayMs * 2 ** (failures - 1), MAX_DELAY_MS));
+  /** @param {Append} append The append whose current message is processed or dead-lettered. */
+  #advance(append) {
+    const { checksum, processed, dead_letters } = this.#checkpoint;
+    if (processed + 1 < append.messageCount) {
+      this.#endAttempt({ ...NO_CHECKPOINT, checksum, processed: processed + 1, dead_letters });
+    } else {
+      this.#offset = append.nextOffset;
+      this.#append = undefined;
+      this.#endAttempt({ ...NO_CHECKPOINT, dead_letters });
+    }
   }
 
-  /**
-   * Move the cursor, and mark it as not stored yet.
-   * @param {Checkpoint} checkpoint
-   */
-  #record(checkpoint, delayMs = 0) {
-    this.#cursor = { offset: this.#cursor.offset, checkpoint, retry_after_ms: delayMs };
-    this.#claim.unsent.set(this.path, this.#cursor);
+  /** @param {unknown} error A failure. It does not count against the message during an outage or a lack of quota. */
+  #fail(error) {
+    const isOutage = error instanceof ClusterError && (error.isTemporary || OUTAGE_CODES.includes(error.code));
+    const failures = this.#checkpoint.failures + (isOutage ? 0 : 1);
+    this.#endAttempt({ failures, error: describe(error) }, { backsOff: failures < this.#pool.options.maxAttempts });
+    this.#stream.warn("failed to process message", error);
   }
-}
 
-/**
- * Return whether a cursor has made less progress than another. Offsets sort lexicographically (PROTOCOL 8).
- * @param {Cursor} cursor
- * @param {Cursor} other
- */
-function isBefore(cursor, other) {
-  if (cursor.offset !== other.offset) return cursor.offset < other.offset;
-  if (cursor.checkpoint.processed !== other.checkpoint.processed) {
-    return cursor.checkpoint.processed < other.checkpoint.processed;
+  /** @param {Append} append */
+  async #deadLetter(append) {
+    // Store the last failure first. Otherwise, the next worker could process a message that is dead-lettered.
+    if (!(await this.store())) return;
+    const path = `${this.#stream.grant.path}.dead-letters/${this.#claim.subscription}`;
+    try {
+      await this.#read("now"); // A deleted stream must leave no copy of its message.
+      await writeDeadLetter(this.#pool.cluster, path, append, this.#checkpoint, REQUEST_OPTIONS);
+    } catch (error) {
+      if (this.#stream.signal.aborted) return;
+      const cause = this.#checkpoint.error.split(UNWRITABLE)[0];
+      this.#endAttempt({ error: cause + UNWRITABLE + describe(error) }, { backsOff: true });
+      return this.#stream.warn("cannot write dead-letter stream", error);
+    }
+    this.#update({ dead_letters: this.#checkpoint.dead_letters + 1 });
+    this.#advance(append);
+    this.#stream.warn("dead-lettered message");
   }
-  return cursor.checkpoint.failures < other.checkpoint.failures;
+
+  /** @param {Partial<Checkpoint>} changes */
+  #endAttempt(changes, { backsOff = false } = {}) {
+    this.#update(changes);
+    this.#isStartStored = false;
+    this.#isRunning = false;
+    const delayMs = this.#pool.options.delayMs * 2 ** (this.#checkpoint.failures - 1);
+    if (backsOff) this.#backoffMs = Math.ceil(Math.min(delayMs, MAX_DELAY_MS));
+  }
+
+  /** @param {Partial<Checkpoint>} changes */
+  #update(changes) {
+    this.#checkpoint = { ...this.#checkpoint, ...changes };
+  }
 }
 
 /**

@@ -1,192 +1,219 @@
-// A claim in progress: its lease, its heartbeats and its acknowledgements.
+// The streams that a worker holds in one subscription. They change only through exchanges, one at a time.
 import { sleep } from "../../connection/abort.js";
 import { ClusterError } from "../cluster.js";
-import { PAUSE_MS, REQUEST_TIMEOUT_MS, subscriptionUrl } from "./requests.js";
-import { TurnRunner } from "./turns.js";
+import { isPermanent, PAUSE_MS, REQUEST_TIMEOUT_MS } from "./requests.js";
 
-/** @import { Handler, WorkOptions } from "./options.js" */
+/** @import { Ack, Exchange, ExchangeResult, Grant } from "./requests.js" */
 
 const HEARTBEATS_PER_LEASE = 3;
-const LEASE_LOST_CODES = ["FENCED", "TOKEN_INVALID", "SUBSCRIPTION_NOT_FOUND"];
+/** A failed exchange is retried early, because the next attempt may reach another node. */
+const RETRIES_PER_LEASE = 30;
 
 /**
- * @typedef {object} Grant The response to a claim.
- * @property {string} wake_id
+ * @typedef {object} HeldStream A stream that a slot serves.
+ * @property {Grant} grant
  * @property {number} generation
- * @property {string} token
- * @property {number} lease_ttl_ms
- * @property {import("./attempts.js").PendingStream[]} streams
+ * @property {AbortSignal} signal Aborted when the lease is lost, or the worker interrupts its attempts.
+ * @property {(message: string, error?: unknown) => void} warn
  */
 
-/**
- * @typedef {object} Worker The state that a worker's successive claims of one subscription share.
- * @property {import("../cluster.js").Cluster} cluster
- * @property {string} subscription
- * @property {Handler} handler
- * @property {Required<WorkOptions>} options
- * @property {Map<string, import("./attempts.js").Cursor>} unsent By path, the cursors that are not stored yet. They
- *   outlive a lease, so that an outage neither repeats a processed message nor looks like a crash.
- */
-
-/** The holder of one lease. It sends heartbeats while its streams take turns. */
+/** The client of one claim. The requests of all slots that wait at the same time share one exchange. */
 export class Claim {
-  #grant;
-  /** Aborted when the lease has ended, or another worker may hold it. */
-  #lease = new AbortController();
-  /** Aborted with the lease, and also when the worker stops. */
-  #work = new AbortController();
-  #isStalled = false;
-  #hasStoredCursor = false;
-  /**
-   * The controllers of the handler calls in flight.
-   * @type {Set<AbortController>}
-   */
-  attempts = new Set();
+  #exchange;
+  #onWarning;
+  #onChange;
+  #id = crypto.randomUUID();
+  #sequence = 0;
+  /** The paths that the server counts as part of the claim. */
+  #held = new Set();
+  /** By path, the cursors that are not stored. They outlive a lease, so that an outage repeats no message. */
+  #unsent = /** @type {Map<string, Ack>} */ (new Map());
+  #takers = /** @type {((stream?: HeldStream) => void)[]} */ ([]);
+  #waiters = /** @type {Map<string, (result?: ExchangeResult) => void>} */ (new Map());
+  /** The heartbeat and the expiry. They exist for as long as the claim may. */
+  #timers = /** @type {number[]} */ ([]);
+  #leaseMs = REQUEST_TIMEOUT_MS;
+  #isDue = false;
+  #isSending = false;
+  /** By path, the streams that slots are serving. */
+  served = /** @type {Map<string, AbortController>} */ (new Map());
+  /** The served paths that were lost because the event loop was blocked. */
+  stalled = new Set();
+  /** The time after which a failed exchange is not retried. */
+  giveUpAtMs = Infinity;
 
   /**
-   * @param {Worker} worker
-   * @param {Grant} grant
+   * @param {string} subscription
+   * @param {Exchange} exchange
+   * @param {Required<import("./options.js").WorkOptions>["onWarning"]} onWarning
+   * @param {() => void} onChange
    */
-  constructor({ cluster, subscription, handler, options, unsent }, grant) {
-    this.cluster = cluster;
+  constructor(subscription, exchange, onWarning, onChange) {
     this.subscription = subscription;
-    this.handler = handler;
-    this.options = options;
-    this.unsent = unsent;
-    this.generation = grant.generation;
-    /** Aborted when no further attempt may start. */
-    this.signal = this.#work.signal;
-    this.requestOptions = { timeoutMs: REQUEST_TIMEOUT_MS };
-    this.#grant = grant;
+    this.#exchange = exchange;
+    this.#onWarning = onWarning;
+    this.#onChange = onChange;
   }
 
-  /** Whether the lease has ended, or another worker may hold it. */
+  /** Whether the claim may exist on the server, or is about to. */
+  get isActive() {
+    return this.served.size > 0 || this.#timers.length > 0 || this.#isSending;
+  }
+
+  get isUnused() {
+    return !this.isActive && this.#unsent.size === 0;
+  }
+
+  /** Whether a slot still serves a stream of a lost lease. That stream must not be granted again meanwhile. */
   get isLost() {
-    return this.#lease.signal.aborted;
+    return [...this.served.keys()].some((path) => !this.#held.has(path));
   }
 
-  /** Whether the lease was lost because a handler had blocked the event loop. */
-  get wasLostByStall() {
-    return this.#isStalled && this.isLost;
+  /** Whether the server knows of every stream that was returned. */
+  get isSettled() {
+    return [...this.#held].every((path) => this.served.has(path));
   }
 
-  /**
-   * Process the pending work for as long as it gets slots, and end the lease.
-   * @param {import("./slots.js").SlotAllocator} slots
-   * @param {object} [options]
-   * @param {() => Promise<Grant>} [options.repeatClaim] Returns the same lease with the work that is pending now.
-   *   Without it, the claim ends after half a second, and leaves the remaining work to the next one.
-   * @param {AbortSignal} [options.signal] Aborts the handler calls, without counting their attempts.
-   * @returns {Promise<boolean>} Whether work is still pending.
-   * @throws {ClusterError} The lease was lost, or could not be ended.
-   */
-  async run(slots, { repeatClaim, signal } = {}) {
-    const stop = () => this.#abortWork(signal?.reason);
-    if (signal?.aborted) stop();
-    signal?.addEventListener("abort", stop);
-    const heartbeats = this.#sendHeartbeats();
-    try {
-      const runner = new TurnRunner(this, this.#grant.streams, slots);
-      await runner.run(repeatClaim && (() => this.#refresh(repeatClaim)));
-      const gotNoSlot = !runner.hasStarted && runner.nextStream !== undefined;
-      // The next claim would start at once and fail in the same way, for example for lack of quota.
-      if (!this.#hasStoredCursor && !gotNoSlot) await sleep(PAUSE_MS, this.signal).catch(() => {});
-      const reply = await this.#ack({ done: true, idempotency_key: crypto.randomUUID() });
-      return JSON.parse(new TextDecoder().decode(reply.body)).next_wake;
-    } finally {
-      signal?.removeEventListener("abort", stop);
-      this.#lease.abort();
-      await heartbeats;
-    }
+  /** @returns {Promise<HeldStream | undefined>} A stream that the caller must `release`, if one is granted. */
+  take() {
+    this.#schedule();
+    return new Promise((resolve) => this.#takers.push(resolve));
+  }
+
+  /** @param {Grant} grant A stream, whose unsent cursor is returned unless that of the grant is further. */
+  recall(grant) {
+    const ack = this.#unsent.get(grant.path);
+    this.#unsent.delete(grant.path);
+    return ack && !isBefore(ack, grant) ? { ...ack, checkpoint: { ...ack.checkpoint, running: false } } : undefined;
   }
 
   /**
-   * Store the cursor of a stream. Each request names one stream, so a shard that is down cannot fail the others.
-   * @param {string} path
-   * @param {import("./attempts.js").Cursor} cursor
+   * @param {Ack} ack The cursor of a stream that the caller keeps.
+   * @returns {Promise<ExchangeResult | undefined>} The response, unless the stream's signal is aborted first.
    */
-  async store(path, cursor) {
-    await this.#ack({ acks: [{ stream: path, ...cursor }] });
-    this.unsent.delete(path);
-    this.#hasStoredCursor = true;
+  store(ack) {
+    this.#unsent.set(ack.path, ack);
+    this.#schedule();
+    return new Promise((resolve) => this.#waiters.set(ack.path, resolve));
   }
 
   /**
-   * @param {string} message
-   * @param {{stream?: string, error?: unknown}} fields
+   * @param {string} path The stream to return.
+   * @param {Ack} [ack] Its cursor. A running checkpoint reports an interrupted attempt.
    */
-  warn(message, fields) {
-    this.options.onWarning(message, { subscription: this.subscription, ...fields });
+  release(path, ack) {
+    this.served.delete(path);
+    this.stalled.delete(path);
+    if (ack) this.#unsent.set(path, ack);
+    if (this.#held.has(path)) this.#schedule();
   }
 
-  /**
-   * Return the streams that are pending now, or undefined if they are unknown.
-   * @param {() => Promise<Grant>} repeatClaim
-   */
-  async #refresh(repeatClaim) {
-    // After a failure, the work at hand continues. The heartbeats detect a lost lease.
-    const grant = await repeatClaim().catch(() => undefined);
-    if (!grant) return undefined;
-    if (grant.wake_id !== this.#grant.wake_id) {
-      this.#loseLease(new ClusterError("the worker's lease has expired", { status: 409, code: "FENCED" }));
-      return undefined;
-    }
-    this.#grant = grant; // Its token expires later.
-    return grant.streams;
+  /** @param {unknown} reason The reason with which the signals of all served streams are aborted. */
+  interrupt(reason) {
+    for (const controller of this.served.values()) controller.abort(reason);
+    for (const resolve of this.#waiters.values()) resolve();
+    this.#waiters.clear();
   }
 
-  async #sendHeartbeats() {
-    const { signal } = this.#lease;
-    const leaseMs = this.#grant.lease_ttl_ms;
-    const intervalMs = leaseMs / HEARTBEATS_PER_LEASE;
-    let renewedMs = performance.now();
-    let waitMs = intervalMs;
-    while (!signal.aborted) {
-      const dueMs = performance.now() + waitMs;
-      await sleep(waitMs, signal).catch(() => {});
-      const sentMs = performance.now();
-      if (signal.aborted) return;
-      this.#isStalled = sentMs - dueMs > intervalMs;
-      const expiryMs = renewedMs + leaseMs;
-      // The handlers must stop when the lease expires. After a stall, only the server knows whether it has.
-      const attemptTimeoutMs = sentMs < expiryMs ? Math.min(intervalMs, expiryMs - sentMs) : intervalMs;
-      try {
-        await this.#ack({}, { signal, timeoutMs: 0, attemptTimeoutMs });
-        renewedMs = sentMs;
-        waitMs = intervalMs;
-      } catch (error) {
-        waitMs = intervalMs / 10; // The next attempt may reach another node.
-        if (performance.now() + waitMs >= expiryMs) this.#loseLease(error);
+  async #schedule() {
+    this.#isDue = true;
+    if (this.#isSending) return;
+    this.#isSending = true;
+    while (this.#isDue) {
+      await sleep(0); // Slots that finish together share one write.
+      this.#isDue = false;
+      const takers = this.#takers.splice(0);
+      const isSent = await this.#send(this.isLost ? [] : takers);
+      for (const resolve of takers) resolve(); // This has no effect on those that have a grant.
+      this.#onChange();
+      if (!isSent && this.#timers.length > 0) {
+        await sleep(Math.min(this.#leaseMs / RETRIES_PER_LEASE, PAUSE_MS));
+        this.#isDue = this.#timers.length > 0 || this.#takers.length > 0;
       }
     }
+    this.#isSending = false;
+    this.#onChange();
   }
 
-  /**
-   * @param {object} fields
-   * @param {import("../cluster.js").RequestOptions} options
-   */
-  async #ack(fields, options = this.requestOptions) {
-    this.#lease.signal.throwIfAborted();
-    const { wake_id, generation, token } = this.#grant;
-    const url = subscriptionUrl(this.cluster, this.subscription, "/ack");
-    const body = JSON.stringify({ wake_id, generation, ...fields });
+  /** @param {((stream: HeldStream) => void)[]} takers */
+  async #send(takers) {
+    const keep = [...this.#held].filter((path) => this.served.has(path));
+    const acks = [...this.#held].flatMap((path) => this.#unsent.get(path) ?? []);
+    const waiting = [...this.#waiters.keys()];
+    this.#sequence++; // A retry needs a new number too, which fences the earlier attempt.
+    const request = { claim_id: this.#id, sequence: this.#sequence, acks, keep, take: takers.length };
+    const timeoutMs = Math.min(keep.length > 0 ? this.#leaseMs / HEARTBEATS_PER_LEASE : Infinity, REQUEST_TIMEOUT_MS);
+    const sentMs = performance.now();
+    let result;
     try {
-      return await this.cluster.send("POST", url, { ...options, headers: { Authorization: `Bearer ${token}` }, body });
-    } catch (error) {
-      if (error instanceof ClusterError && LEASE_LOST_CODES.includes(error.code)) this.#loseLease(error);
-      throw error;
+      result = await this.#exchange(this.subscription, request, timeoutMs);
+    } catch (/** @type {any} */ error) {
+      const isUnapplied = ["unavailable", "upgrade_incomplete"].includes(error?.code);
+      if (isPermanent(error) || performance.now() >= this.giveUpAtMs) this.#lose(error);
+      // The next exchange returns the grants of a response that was lost.
+      else if (!isUnapplied && takers.length > 0 && this.#timers.length === 0) this.#startTimers(performance.now());
+      return false;
     }
+    for (const ack of acks) {
+      if (this.#unsent.get(ack.path) === ack && !result.unstored.includes(ack.path)) this.#unsent.delete(ack.path);
+    }
+    for (const path of waiting) {
+      this.#waiters.get(path)?.(result);
+      this.#waiters.delete(path);
+    }
+    this.#held = new Set(keep);
+    for (const [index, grant] of result.grants.entries()) takers[index](this.#hold(grant, result.generation));
+    this.#isDue ||= !this.isSettled;
+    this.#leaseMs = result.lease_ttl_ms;
+    this.#stopTimers();
+    if (this.#held.size > 0) this.#startTimers(sentMs);
+    return true;
   }
 
-  /** @param {unknown} reason */
-  #loseLease(reason) {
-    this.#lease.abort(reason);
-    this.#abortWork(reason);
+  /** @type {(grant: Grant, generation: number) => HeldStream} */
+  #hold(grant, generation) {
+    const controller = new AbortController();
+    this.#held.add(grant.path);
+    this.served.set(grant.path, controller);
+    const fields = { subscription: this.subscription, stream: grant.path };
+    /** @type {HeldStream["warn"]} */
+    const warn = (message, error) => this.#onWarning(message, { ...fields, error });
+    return { grant, generation, signal: controller.signal, warn };
   }
 
-  /** @param {unknown} reason */
-  #abortWork(reason) {
-    this.#work.abort(reason);
-    for (const attempt of this.attempts) attempt.abort(reason);
+  /** @param {number} renewedMs The start of the lease. The slots must stop before another worker gets their streams. */
+  #startTimers(renewedMs) {
+    const nowMs = performance.now();
+    const marginMs = this.#leaseMs / RETRIES_PER_LEASE;
+    const heartbeatMs = Math.max(renewedMs + this.#leaseMs / HEARTBEATS_PER_LEASE, nowMs);
+    const expiryMs = Math.max(renewedMs + this.#leaseMs - marginMs, nowMs);
+    const expire = () => {
+      if (performance.now() > expiryMs + marginMs) this.stalled = new Set(this.served.keys());
+      this.#lose(new ClusterError("the worker's lease has expired", { status: 409, code: "FENCED" }));
+    };
+    this.#timers = [setTimeout(() => this.#schedule(), heartbeatMs - nowMs), setTimeout(expire, expiryMs - nowMs)];
   }
+
+  #stopTimers() {
+    for (const timer of this.#timers.splice(0)) clearTimeout(timer);
+  }
+
+  /** @param {unknown} error */
+  #lose(error) {
+    if (this.#held.size > 0) this.#onWarning("worker lost its lease", { subscription: this.subscription, error });
+    this.#stopTimers();
+    this.#held.clear();
+    this.interrupt(error);
+    this.#onChange();
+  }
+}
+
+/**
+ * Return whether a cursor has made less progress than a grant. Offsets sort lexicographically (PROTOCOL 8).
+ * @type {(ack: Ack, grant: Grant) => boolean}
+ */
+function isBefore({ offset, checkpoint }, grant) {
+  if (offset !== grant.offset) return offset < grant.offset;
+  if (checkpoint.processed !== grant.checkpoint.processed) return checkpoint.processed < grant.checkpoint.processed;
+  return checkpoint.failures < grant.checkpoint.failures;
 }

@@ -2,11 +2,10 @@
 
 import { ClusterError } from "../cluster.js";
 import { decodeBase64Url } from "../encoding.js";
-import { Claim } from "./claim.js";
 import { resolveOptions } from "./options.js";
-import { OwnerRotation } from "./owner-rotation.js";
+import { Pool } from "./pool.js";
 import { BRIEF, REQUEST_TIMEOUT_MS, subscriptionUrl } from "./requests.js";
-import { SlotAllocator } from "./slots.js";
+import { WakeLease } from "./wake-lease.js";
 
 const SIGNATURE = /^t=([0-9]{1,12}),kid=([^,]+),ed25519=([A-Za-z0-9_-]{86})$/;
 /** The maximum difference between a signature's timestamp and the local clock. It limits replay attacks. */
@@ -15,6 +14,8 @@ const KEY_CACHE_TTL_MS = 300_000;
 /** The minimum interval between fetches for unknown key IDs, so that forged requests cannot flood the cluster. */
 const MIN_REFRESH_INTERVAL_MS = 5000;
 const DEFAULT_LEASE_MS = 30_000;
+/** The time after which a request starts no further turn. */
+const MAX_WAKE_MS = 500;
 /** More than a request with 1,000 streams that all have a failing message. */
 const MAX_BODY_BYTES = 4 * 1024 * 1024;
 
@@ -68,11 +69,13 @@ export class WebhookReceiver {
     try {
       const wake = await this.verify(request);
       subscription = wake.subscription_id;
-      const worker = { cluster: this.#cluster, subscription, handler, options: resolved, unsent: new Map() };
       const leaseMs = wake.lease_ttl_ms ?? options.leaseMs ?? DEFAULT_LEASE_MS;
-      const grant = { ...wake, token: wake.callback_token, lease_ttl_ms: leaseMs };
-      await new Claim(worker, grant).run(new SlotAllocator(resolved.concurrency, new OwnerRotation()));
-      return new Response(null, { status: 204 });
+      const lease = new WakeLease(this.#cluster, { ...wake, lease_ttl_ms: leaseMs });
+      const pool = new Pool(this.#cluster, resolved, lease.exchange, true);
+      pool.lastTurnAtMs = performance.now() + MAX_WAKE_MS;
+      pool.candidates.add(subscription, { isConfirmed: true });
+      await pool.close();
+      return new Response(null, { status: lease.isDone ? 204 : 503 });
     } catch (error) {
       if (error instanceof WebhookVerificationError) return new Response(error.message, { status: 401 });
       resolved.onWarning("failed to process webhook request", { subscription, error });

@@ -1,12 +1,15 @@
 // Subscriptions, and the workers that claim their work (PROTOCOL 6, 7.2).
 import { ClusterError, createJsonStream } from "../cluster.js";
-import { ClaimPool } from "./claim-pool.js";
-import { subscriptionUrl } from "./requests.js";
+import { resolveOptions } from "./options.js";
+import { Pool } from "./pool.js";
+import { parseJson, postExtension, subscriptionUrl, upgradeError } from "./requests.js";
+import { WakeSearch } from "./search.js";
 
 /**
- * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal}} WorkerOptions Other workers see
- *   `name` as the lease holder. `signal` stops the worker: it aborts `work.signal`, waits for the handler calls, and
- *   releases the leases. A call that then throws does not count as a failure.
+ * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal, drainTimeoutMs?: number}} WorkerOptions
+ *   Other workers see `name` as the lease holder. `signal` stops the worker: it starts nothing further, and lets its
+ *   handlers continue for `drainTimeoutMs`, which is 0 by default. It then aborts `work.signal`, waits for the handlers
+ *   until their timeout, and returns its streams. An interrupted attempt counts as no failure, and is repeated first.
  */
 
 /**
@@ -15,6 +18,8 @@ import { subscriptionUrl } from "./requests.js";
  * @property {string[]} [streams] Paths to link explicitly. The streams need not exist yet.
  * @property {string} [webhook] The URL to notify of new data. Without it, `runWorker` claims the work.
  * @property {string} [wakeStream] The stream that notifies workers. The default is `wakes/ID`.
+ * @property {boolean} [shared] Let several workers hold different streams at once. Each stream stays in order, in one
+ *   worker at a time. False also confirms a shared subscription. For an existing one, use `shareSubscription`.
  * @property {number} [leaseMs] How long a lease lasts without a heartbeat. The default is 30 seconds.
  */
 
@@ -25,10 +30,10 @@ import { subscriptionUrl } from "./requests.js";
  * @param {string} id
  * @param {SubscriptionOptions} options
  * @throws {ClusterError} An option is invalid, a scope is missing, the subscription exists with other options, or it is
- *   suspended and the caller may not resume it.
+ *   suspended and the caller may not resume it. With `shared`, the code is `upgrade_incomplete` below feature level 3.
  */
 export async function createSubscription(cluster, id, options) {
-  const { pattern, streams, webhook, wakeStream = `wakes/${id}`, leaseMs } = options;
+  const { pattern, streams, webhook, wakeStream = `wakes/${id}`, shared, leaseMs } = options;
   const url = subscriptionUrl(cluster, id);
   const delivery = webhook
     ? { type: "webhook", webhook: { url: webhook } }
@@ -41,14 +46,30 @@ export async function createSubscription(cluster, id, options) {
       if (!(error instanceof ClusterError && error.status === 403)) throw error;
     }
   }
-  const body = JSON.stringify({ ...delivery, pattern, streams, lease_ttl_ms: leaseMs });
+  const body = JSON.stringify({ ...delivery, pattern, streams, shared: shared || undefined, lease_ttl_ms: leaseMs });
   const response = await cluster.request("PUT", url, { body });
   const info = await response.json();
+  if (shared && !info.shared) {
+    const problem = `subscription "${id}" exists but is not shared, because the server does not support that`;
+    throw upgradeError(`${problem}; upgrade the server, and then call shareSubscription`);
+  }
   if (info.status === "suspended") {
     const problem = `subscription "${id}" is suspended, and this credential cannot resume it`;
     const fix = "repeat the create with a token that has the subject of its creator, or the admin scope";
     throw new ClusterError(`${problem}; ${fix}`, { status: 409, code: "SUBSCRIPTION_SUSPENDED" });
   }
+}
+
+/**
+ * Let several workers hold different streams of a subscription at once. This keeps all cursors, and cannot be undone.
+ * Older workers are then refused, so upgrade them first.
+ * @param {import("../cluster.js").Cluster} cluster
+ * @param {string} id
+ * @throws {ClusterError} The subscription is missing, uses a webhook or has another owner, or the cluster is below
+ *   feature level 3.
+ */
+export async function shareSubscription(cluster, id) {
+  await postExtension(cluster, subscriptionUrl(cluster, id, "/share"));
 }
 
 /**
@@ -64,7 +85,7 @@ export async function createSubscription(cluster, id, options) {
  * @throws {ClusterError} The subscription or its wake stream does not exist, or the token is invalid or lacks a scope.
  */
 export async function runWorker(cluster, subscription, handler, options = {}) {
-  await new ClaimPool(cluster, { subscription }, handler, options).run();
+  await serve(cluster, { subscription }, handler, options);
 }
 
 /**
@@ -80,5 +101,27 @@ export async function runWorker(cluster, subscription, handler, options = {}) {
  * @throws {ClusterError} The wake stream does not exist or is closed, or the token is invalid or lacks a scope.
  */
 export async function runWorkerPool(cluster, wakeStream, handler, options = {}) {
-  await new ClaimPool(cluster, { wakeStream }, handler, options).run();
+  await serve(cluster, { wakeStream }, handler, options);
+}
+
+/**
+ * @param {import("../cluster.js").Cluster} cluster
+ * @param {import("./search.js").Source} source
+ * @param {import("./options.js").Handler} handler
+ * @param {WorkerOptions} options
+ */
+async function serve(cluster, source, handler, options) {
+  const { signal, name = `worker-${crypto.randomUUID().slice(0, 8)}` } = options;
+  /** @type {import("./requests.js").Exchange} */
+  async function exchange(id, request, attemptTimeoutMs) {
+    const init = { body: JSON.stringify({ worker: name, ...request }), timeoutMs: 0, attemptTimeoutMs };
+    return parseJson(await postExtension(cluster, subscriptionUrl(cluster, id, "/exchange"), init));
+  }
+  const pool = new Pool(cluster, resolveOptions(handler, options), exchange, "subscription" in source);
+  const search = new WakeSearch(pool, source);
+  if (signal?.aborted) return;
+  const stop = () => pool.stop(signal?.reason, pool.options.drainTimeoutMs);
+  signal?.addEventListener("abort", stop);
+  await search.run();
+  await pool.close().finally(() => signal?.removeEventListener("abort", stop));
 }
