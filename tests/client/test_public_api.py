@@ -83,7 +83,7 @@ def test_public_function_is_typed_and_documented(function: Callable[..., Any]) -
                 assert unit in arguments[parameter.name]
     if inspect.signature(function).return_annotation is not None:
         assert re.search(r"^(Returns|Yields):$", docstring, re.MULTILINE)
-    if "timeout_s" in arguments and function is not admin.Admin.__init__:
+    if "timeout_s" in arguments and function.__qualname__ not in ("Admin.__init__", "Worker.drain"):
         assert docstring_section(function, "Raises"), "a request must document its errors"
 
 
@@ -97,10 +97,11 @@ def test_every_exception_is_exported() -> None:
         and any(ast.unparse(base).endswith(("Error", "Exception")) for base in node.bases)
     }
     assert "OutcomeUnknownError" in defined
-    # Callers never see these, because the chat backends, Postgres Sync and the HTTP transport handle them.
+    # Callers never see these, because the chat backends, Postgres Sync, workers and the HTTP transport handle them.
     chat_errors = {"RequestError", "ForeignAnswerError", "ResponseEndedError", "UserLimitError"}
     postgres_errors = {"IncompleteChangeError", "SessionInterruptedError"}
-    assert defined - set(sdk.__all__) == chat_errors | postgres_errors | {"ExchangeError"}
+    worker_errors = {"Interruption", "InvalidHandlerError"}  # The second is documented as a TypeError.
+    assert defined - set(sdk.__all__) == chat_errors | postgres_errors | worker_errors | {"ExchangeError"}
 
 
 @pytest.mark.integration

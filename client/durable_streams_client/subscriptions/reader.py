@@ -5,8 +5,10 @@ start of its attempt. Other servers never confirm one, so this module may rely o
 """
 
 import logging
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import accumulate, islice
 
 from durable_streams_client._internal.offsets import advance, count_bytes_between
 from durable_streams_client.errors import DurableStreamError, RetentionGoneError, StreamNotFoundError
@@ -38,7 +40,7 @@ class AppendReader:
         self._tail = grant.tail
         self._max_bytes = max_bytes
         self._is_confirmed = grant.is_started
-        self._buffer: Iterator[Page] = iter(())
+        self._buffer: deque[Page] = deque()
         self._last_append_bytes = 0
         """The size of the latest append, which predicts that of the next ones."""
         self._resume_at: Offset = ""
@@ -48,7 +50,7 @@ class AppendReader:
 
     async def read(self, offset: Offset) -> Page | None:
         """Return the append at an offset, or None if there is none. The offsets of successive calls must follow."""
-        page = next(self._buffer, None) or await self._read_ahead(offset)
+        page = self._buffer.popleft() if self._buffer else await self._read_ahead(offset)
         self.is_buffered = page is not None
         try:
             page = page or await self._read_retained(offset)
@@ -66,7 +68,7 @@ class AppendReader:
         """Note the server's response to the start of an attempt."""
         self._is_confirmed = is_confirmed
         if not is_confirmed:
-            self._buffer = iter(())
+            self._buffer.clear()
 
     async def is_shard_available(self) -> bool:
         """Return whether the stream's tail is readable, which never depends on the bucket."""
@@ -107,8 +109,12 @@ class AppendReader:
         if not bodies or advance(page.offset, sum(map(len, bodies))) != page.next_offset:
             self._resume_at = page.next_offset  # The page is compacted, or spans two generations.
             return None
-        self._buffer = _split(page, bodies)
-        return next(self._buffer)
+        appends = _split(page, bodies)
+        first = next(appends)
+        # Over HTTP, the server chooses the size of the page.
+        count = sum(size <= self._max_bytes for size in accumulate(map(len, bodies[1:])))
+        self._buffer.extend(islice(appends, count))
+        return first
 
 
 def _split(page: Page, bodies: Sequence[bytes]) -> Iterator[Page]:

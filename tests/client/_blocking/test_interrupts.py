@@ -49,6 +49,7 @@ LOCAL_METHODS = {
     "Consumer.__enter__",
     "Stream.consume",
     "Subscription.worker",
+    "Worker.drain",
 }
 """The methods that never wait."""
 METHODS = [

@@ -12,9 +12,10 @@ from uuid import uuid4
 
 import pytest
 
+from durable_streams_client import sync
 from durable_streams_client.cli import main
 from tests.client.cli.keyboard import check_suspension, interrupt_until_exit
-from tests.support.server_process import LOOPBACK, Server
+from tests.support.server_process import LOOPBACK, Server, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux programs")]
 
@@ -87,6 +88,46 @@ def test_second_ctrl_c_ends_the_grace_period(start: Start, fifo: int) -> None:
     assert read(fifo) == b"\n"
     interrupt_until_exit(worker)
     assert (worker.returncode, read(fifo)) == (-signal.SIGINT, b"")
+
+
+def read_state(name: str) -> tuple[str | None, bool, int]:
+    """Return the lease's holder, whether work is pending, and the number of failures and dead letters."""
+    with sync.Client(os.environ["DURABLE_STREAMS_TARGET"]) as client:
+        info = client.subscription(name).read()
+    checkpoints = [stream.checkpoint for stream in info.streams]
+    return info.holder, info.pending, sum(each.failures + each.dead_letters for each in checkpoints)
+
+
+def test_drain_lets_the_command_finish_and_starts_no_other(start: Start, name: str, tmp_path: Path) -> None:
+    assert main.main(["append", f"{name}/a", "two"]) == 0
+    script = "data=$(cat); kill -TERM $(cat worker); sleep 0.3; echo $data >>log"
+    worker = start(f"until [ -s worker ]; do sleep 0.01; done; {script}", "--drain", "10m")
+    (tmp_path / "worker").write_text(str(worker.pid))
+    assert (worker.wait(TIMEOUT_S), (tmp_path / "log").read_text()) == (0, "one\n")
+    assert read_state(name) == (None, True, 0)
+
+
+def test_command_gets_sigterm_after_the_drain(start: Start, fifo: int, name: str) -> None:
+    worker = start("exec 3>fifo; trap 'printf s >&3; exit 1' TERM; echo >&3; sleep 600 & wait", "--drain", "200ms")
+    assert read(fifo) == b"\n"
+    worker.terminate()
+    assert (read(fifo), worker.wait(TIMEOUT_S)) == (b"s", 0)
+    assert read_state(name) == (None, True, 0)
+
+
+def test_ctrl_c_ends_a_drain_without_a_failure(start: Start, fifo: int, name: str) -> None:
+    script = "exec 3>fifo; trap '' INT TERM; echo >&3; sleep 600"
+    worker = start(script, "--drain", "10m", "--grace", "10m")
+    assert read(fifo) == b"\n"
+    worker.terminate()
+    wait_until(lambda: not has_pending_signal(worker.pid), "the worker did not receive SIGTERM")
+    worker.send_signal(signal.SIGINT)
+    assert (read(fifo), worker.wait(TIMEOUT_S)) == (b"", -signal.SIGINT)
+    assert read_state(name) == (None, True, 0)
+
+
+def has_pending_signal(pid: int) -> bool:
+    return "ShdPnd:\t0000000000000000" not in Path(f"/proc/{pid}/status").read_text()
 
 
 def test_ctrl_z_suspends_the_command(start: Start, fifo: int, tmp_path: Path) -> None:

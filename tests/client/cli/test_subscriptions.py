@@ -2,7 +2,9 @@
 
 import json
 import os
+import re
 import subprocess
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -112,6 +114,19 @@ def test_signal_terminates_command_and_releases_its_item(run: Run, signal_name: 
     assert details["streams"][0]["checkpoint"]["failures"] == 0
 
 
+def test_creates_and_shares_subscriptions_and_shows_their_workers(run: Run) -> None:
+    name = uuid4().hex
+    assert ": active, shared, 0 busy worker(s);" in run("sub", "create", f"{name}-new", f"{name}/*", "--shared")[1]
+    assert "shared" not in run("sub", "create", name, f"{name}/*")[1]
+    run("append", f"{name}/a", "--create", "one")
+    assert run("sub", "share", name) == (0, "", "")
+    show = (sys.executable, "-m", "durable_streams_client.cli", "sub", "show", name)
+    summary, _, worker, *_ = run("sub", "work", name, "--idle", "10ms", "--", *show)[1].splitlines()
+    assert summary.startswith(f"{name}: active, shared, 1 busy worker(s);")
+    assert re.fullmatch(rf"worker \S+: {name}/a", worker)
+    assert run("sub", "share", f"{name}-missing")[0] == 3
+
+
 def test_link_unlink_show_and_delete(run: Run) -> None:
     name = uuid4().hex
     assert run("sub", "create", name, "--stream", f"{name}-1", "--webhook", "https://worker.test/")[0] == 0
@@ -133,7 +148,7 @@ def test_tables_put_the_largest_backlog_first(run: Run) -> None:
     run("append", f"{name}/a", "--create", "x" * 9)
     run("append", f"{name}/b", "--create", "x" * 777)
     _, backlog, _, *streams = run("sub", "show", f"{name}-2")[1].splitlines()
-    assert backlog == "backlog bytes: 786; lagging streams: 2"
+    assert re.fullmatch(r"backlog bytes: 786; lagging streams: 2; longest wait: \d+s", backlog)
     assert [row.split()[:2] for row in streams] == [[f"{name}/b", "777"], [f"{name}/a", "9"]]
     assert [row.split()[:5] for row in run("sub", "list")[1].splitlines() if name in row] == [
         [f"{name}-2", "active", "pending", "786", "2"],
@@ -164,7 +179,7 @@ def test_tables_mark_lower_bounds_and_hidden_streams(run: Run, monkeypatch: pyte
 
     monkeypatch.setattr(Subscription, "read", read_partially)
     assert run("sub", "show", name)[1].splitlines()[1:] == [
-        "backlog bytes: >=9; lagging streams: >=1",
+        "backlog bytes: >=9; lagging streams: >=1; longest wait: 0s",
         f"streams that match {name}/* are shown only if the token has the list scope for them",
     ]
 
