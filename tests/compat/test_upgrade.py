@@ -10,7 +10,7 @@ import jwt
 import pytest
 from pycrdt import Text
 
-from durable_streams_client import tokens
+from durable_streams_client import UpgradeIncompleteError, WorkerInfo, tokens
 from durable_streams_client.postgres.control import ControlStream
 from durable_streams_client.postgres.position import WHOLE_TRANSACTION, position_key, read_position
 from durable_streams_client.yjs import YjsDocument
@@ -18,11 +18,13 @@ from tests.compat.deployment import (
     ADMIN_TOKEN,
     CURRENT_FIXTURE,
     FIXTURES,
+    JSON,
     LIMITED_TOKEN,
     ORIGINAL_BASE_PORT,
     SIGNING_KEY,
     TEXT,
     FixtureNode,
+    exchange,
     observe,
     producer_headers,
     request_through_proxy,
@@ -59,6 +61,11 @@ def test_serves_and_extends_fixture(release: str, source: str, tmp_path: Path) -
         check_writer_state(node)
         check_revocation_and_quota(node)
         asyncio.run(check_subscriptions(node, is_restored=source == "backup"))
+        asyncio.run(check_unshared_exchanges(node))
+        if manifest["feature_level"] < 3:
+            asyncio.run(check_sharing_and_batches_are_refused(node))
+        else:
+            asyncio.run(check_shared_subscription(node))
         asyncio.run(check_yjs(node))
         asyncio.run(check_postgres_sync(node))
         # The upstream server no longer exists, so only the stored name can answer this request.
@@ -128,6 +135,45 @@ async def check_subscriptions(node: FixtureNode, *, is_restored: bool) -> None:
             assert (await client.subscription("claimed").read()).holder == "worker"
         (pending,) = (await client.subscription("jobs").claim("new")).streams
         assert (await client.stream(pending.path).read(pending.offset)).json() == ["pending"]
+
+
+async def check_unshared_exchanges(node: FixtureNode) -> None:
+    """Check that a worker runs at every level."""
+    async with node.client() as client:
+        subscription = client.subscription("unshared")
+        await subscription.create("unshared/*")
+        await client.stream("unshared/1").create(content_type=JSON, body=b"[1,2]")
+        async with subscription.worker(idle_s=0) as worker:
+            assert [work.json() async for work in worker] == [[1], [2]]
+        assert not (await subscription.read()).pending
+
+
+async def check_sharing_and_batches_are_refused(node: FixtureNode) -> None:
+    async with node.client() as client:
+        with pytest.raises(UpgradeIncompleteError, match="needs feature level 3"):
+            await client.subscription("unshared").share()
+        with pytest.raises(UpgradeIncompleteError, match="needs feature level 3"):
+            await client.subscription("shared").create("queue/*", shared=True)
+        assert not (await client.subscription("unshared").read()).shared
+        assert "shared" not in [info.id for info in await client.subscriptions()]
+    response = exchange(node, "unshared", "new", 1, take=1, uses_batches=True)
+    assert response.status_code == 503
+    assert response.json()["error"]["code"] == "upgrade_incomplete"
+
+
+async def check_shared_subscription(node: FixtureNode) -> None:
+    async with node.client() as client:
+        details = await client.subscription("shared").read()
+    assert details.shared
+    assert details.workers == (WorkerInfo("worker", ("queue/held",)),)
+    exchange(node, "shared", "worker", 3, keep=["queue/held"]).raise_for_status()
+    response = exchange(node, "shared", "new", 1, take=10, uses_batches=True).raise_for_status()
+    grants = {grant["path"]: grant for grant in response.json()["grants"]}
+    assert grants.keys() == {"queue/interrupted", "queue/narrowed", "queue/waiting"}
+    assert next(iter(grants)) == "queue/interrupted"
+    assert not grants["queue/interrupted"]["checkpoint"]["running"], "an interruption must count as no failure"
+    assert grants["queue/narrowed"]["checkpoint"]["processed"] == 1
+    assert grants["queue/narrowed"]["narrowing"] == {"suspects": 2, "limit": 1}
 
 
 async def check_yjs(node: FixtureNode) -> None:
