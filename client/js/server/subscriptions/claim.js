@@ -80,11 +80,11 @@ export class Claim {
     return new Promise((resolve) => this.#takers.push(resolve));
   }
 
-  /** @param {Grant} grant A stream, whose unsent cursor is returned unless that of the grant is further. */
+  /** @param {Grant} grant A stream, whose unsent cursor is returned unless the server has it or a later one. */
   recall(grant) {
     const ack = this.#unsent.get(grant.path);
     this.#unsent.delete(grant.path);
-    return ack && !isBefore(ack, grant) ? { ...ack, checkpoint: { ...ack.checkpoint, running: false } } : undefined;
+    return ack && supersedes(ack, grant) ? { ...ack, checkpoint: { ...ack.checkpoint, running: false } } : undefined;
   }
 
   /**
@@ -209,11 +209,13 @@ export class Claim {
 }
 
 /**
- * Return whether a cursor has made less progress than a grant. Offsets sort lexicographically (PROTOCOL 8).
+ * Return whether a cursor has made more progress than a grant, or explains its running attempt. Offsets sort
+ * lexicographically (PROTOCOL 8).
  * @type {(ack: Ack, grant: Grant) => boolean}
  */
-function isBefore({ offset, checkpoint }, grant) {
-  if (offset !== grant.offset) return offset < grant.offset;
-  if (checkpoint.processed !== grant.checkpoint.processed) return checkpoint.processed < grant.checkpoint.processed;
-  return checkpoint.failures < grant.checkpoint.failures;
+function supersedes({ offset, checkpoint }, grant) {
+  if (offset !== grant.offset) return offset > grant.offset;
+  if (checkpoint.processed !== grant.checkpoint.processed) return checkpoint.processed > grant.checkpoint.processed;
+  if (checkpoint.failures !== grant.checkpoint.failures) return checkpoint.failures > grant.checkpoint.failures;
+  return grant.checkpoint.running;
 }
