@@ -1,6 +1,7 @@
 // Tests of the verification of webhook requests, against a scripted key endpoint.
 import assert from "node:assert/strict";
 import { generateKeyPairSync, sign } from "node:crypto";
+import { once } from "node:events";
 import { afterEach, beforeEach, mock, test } from "node:test";
 import { Cluster, WebhookReceiver, WebhookVerificationError } from "durable-streams-cluster/server";
 
@@ -76,24 +77,52 @@ test("if the keys cannot be fetched, a cached key works and another one gets 503
   assert.equal((await receiver.handle(unknown, assert.fail, { onWarning() {} })).status, 503);
 });
 
-test("rejects an invalid option", async () => {
+test("rejects an invalid option or handler", async () => {
   await assert.rejects(receiver.handle(request(), assert.fail, { timeoutMs: Infinity }), /invalid timeoutMs/);
+  await assert.rejects(receiver.handle(request(), assert.fail, { onWarning: "log" }), /must be a function/);
+  for (const handler of [function* () {}, async function* () {}.bind(null), class {}, undefined]) {
+    await assert.rejects(receiver.handle(request(), handler), /the handler must/);
+  }
 });
 
 for (const [source, fields, leaseMs] of [
-  ["the request", { lease_ttl_ms: 30 }, 600_000],
-  ["the option if the request has none", {}, 30],
+  ["the request", { lease_ttl_ms: 900 }, 600_000],
+  ["the option if the request has none", {}, 900],
 ]) {
   test(`takes the lease duration from ${source}`, async () => {
     await receiver.verify(request());
-    const acks = [];
-    fetchKeys.mock.mockImplementation(async (_, { body }) => {
-      acks.push(JSON.parse(body));
+    const requests = [];
+    fetchKeys.mock.mockImplementation(async (_, { method, body }) => {
+      if (method !== "POST") return new Response("data", { headers: { "Stream-Next-Offset": "1" } });
+      requests.push(JSON.parse(body));
       return Response.json({ error: { code: "FENCED" } }, { status: 409 });
     });
-    // A claim without work holds its lease for a second. Only a short lease needs a heartbeat before it ends.
-    const body = JSON.stringify({ ...WAKE, ...fields });
-    await receiver.handle(request({ body }), assert.fail, { leaseMs, onWarning() {} });
-    assert.deepEqual(acks, [{ wake_id: "w", generation: 1 }]);
+    // The first request starts the attempt. Only a short lease needs a heartbeat, whose rejection ends the handler.
+    fetchKeys.mock.mockImplementationOnce(async () => Response.json({}), fetchKeys.mock.callCount() + 1);
+    const streams = [{ path: "a", acked_offset: "0", tail_offset: "1" }];
+    const body = JSON.stringify({ ...WAKE, streams, ...fields });
+    const handle = ({ signal }) => once(signal, "abort");
+    const response = await receiver.handle(request({ body }), handle, { leaseMs, timeoutMs: 5000, onWarning() {} });
+    assert.equal(response.status, 503);
+    assert.deepEqual(
+      requests.map(({ acks, done }) => ({ acks, done })),
+      [{ acks: [], done: false }],
+    );
   });
 }
+
+test("a shard that is down does not keep the lease of a request", async () => {
+  await receiver.verify(request());
+  const heartbeats = [];
+  fetchKeys.mock.mockImplementation(async (_, { method, body }) => {
+    if (method !== "POST") return new Response("data", { headers: { "Stream-Next-Offset": "1" } });
+    const { acks, done } = JSON.parse(body);
+    if (acks.length > 0) return new Response(null, { status: 503 });
+    heartbeats.push(done);
+    return Response.json({});
+  });
+  const body = JSON.stringify({ ...WAKE, streams: [{ path: "a", acked_offset: "0", tail_offset: "1" }] });
+  const handle = mock.fn();
+  assert.equal((await receiver.handle(request({ body }), handle)).status, 204);
+  assert.deepEqual([handle.mock.callCount(), heartbeats.at(-1)], [0, true]);
+});

@@ -80,7 +80,11 @@ class Pools:
 
     async def add_worker(self, concurrency: int, max_attempts: int = 5, **options) -> int:
         """Start a worker, and return its number."""
-        arguments = [*self._command, self._wake_stream, json.dumps(Options(concurrency, max_attempts, **options)._asdict())]
+        arguments = [
+            *self._command,
+            self._wake_stream,
+            json.dumps(Options(concurrency, max_attempts, **options)._asdict()),
+        ]
         worker = len(self._processes)
         self._processes.append(await asyncio.create_subprocess_exec(*arguments, stdin=PIPE, stdout=PIPE))
         reader = asyncio.create_task(self._read_events(worker, concurrency))
