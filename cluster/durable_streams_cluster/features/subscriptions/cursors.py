@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class CheckedAcks:
-    """What the shards of their streams say about some acknowledgements."""
+    """The result of checking acknowledgements on the shards of their streams."""
 
     remote: dict[str, StreamState | None] = field(default_factory=dict)
     """The state of each stream on another shard, after a read barrier."""

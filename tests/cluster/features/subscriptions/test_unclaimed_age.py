@@ -59,7 +59,7 @@ async def test_counts_while_the_wake_stream_is_missing() -> None:
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
-async def test_counts_a_stream_that_waits_beside_a_busy_worker(is_shared: bool) -> None:
+async def test_counts_a_stream_that_waits_while_a_worker_is_busy(is_shared: bool) -> None:
     async with subscription_node() as node:
         await subscribe_and_write(node, shared=is_shared)
         await asyncio.sleep(5)
