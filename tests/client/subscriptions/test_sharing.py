@@ -42,7 +42,7 @@ async def test_stream_stays_in_order_while_it_moves_between_workers():
             assert len(set(names)) == 2
 
 
-async def test_small_tenant_gets_freed_slots_beside_a_backlog():
+async def test_small_tenant_gets_freed_slots_despite_a_backlog():
     async with running_pool() as pool:
         await pool.client.subscription("queue").create("queue/*/*", wake_stream="wakes", shared=True)
         await pool.submit("queue/big", 5, 6, 7, 8, *[500] * 10)
