@@ -4,7 +4,7 @@ export { Cluster, ClusterError } from "./server/cluster.js";
 export { tenantPrefix } from "./server/paths.js";
 export { proxyFetch } from "./server/proxy-fetch.js";
 export { WebhookReceiver, WebhookVerificationError } from "./server/subscriptions/webhooks.js";
-export { createSubscription, runWorker, runWorkerPool } from "./server/subscriptions/worker.js";
+export { createSubscription, runWorker, runWorkerPool, shareSubscription } from "./server/subscriptions/worker.js";
 export { mint } from "./server/tokens.js";
 export { getTenantUsage } from "./server/usage.js";
 export type Generate = import("./server/answer-writer.js").Generate;

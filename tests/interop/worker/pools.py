@@ -19,7 +19,7 @@ class Options(NamedTuple):
     timeout_s: float = 600
     drain_s: float = 0
     min_late_wait_s: float = 60
-    """It replaces the minute for which a worker waits for a handler after its timeout."""
+    """The least time for which a worker waits for a handler after its timeout."""
 
 
 class Run(NamedTuple):

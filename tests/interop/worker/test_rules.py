@@ -40,7 +40,7 @@ async def test_sharing_keeps_cursors_and_lets_another_worker_join(open_pools):
         assert sorted(run.path for run in pools.starts) == ["a/0", "a/1", "a/2", "a/3"]
 
 
-async def test_small_tenant_gets_slot_beside_backlog(open_pools):
+async def test_small_tenant_gets_slot_despite_backlog(open_pools):
     async with open_pools as pools:
         await pools.subscribe("a", pattern="*/*", shared=True)
         await pools.submit("a/big/0", "a/big/1", "a/big/2", "a/small/0")
@@ -114,7 +114,7 @@ async def test_interrupted_run_goes_first_and_counts_no_failure(open_pools, drai
 async def test_run_that_ends_at_its_timeout_has_failed(open_pools):
     async with open_pools as pools:
         await pools.subscribe("a")
-        await pools.submit("a/0", body=b"[1, 2]")
+        await pools.submit("a/0", body=b"[1, 2, 3]")
         await pools.add_worker(1, max_attempts=2, timeout_s=0.1)
         await pools.wait_until(lambda: len(pools.starts) >= 3)
         assert [run.attempt for run in pools.starts[:3]] == [1, 2, 1]

@@ -39,7 +39,7 @@ export class Candidates {
   }
 
   /**
-   * Remove a subscription for some time or for good, unless further work was announced during the request.
+   * Remove a subscription temporarily or permanently, unless further work was announced during the request.
    * @param {string} id
    */
   remove(id, forMs = Infinity) {

@@ -1,3 +1,11 @@
+export declare const NO_CHECKPOINT: {
+    checksum: number;
+    processed: number;
+    failures: number;
+    error: string;
+    running: boolean;
+    dead_letters: number;
+};
 export type WorkItem = {
     /**
      * The subscription's ID.
@@ -28,11 +36,12 @@ export type WorkItem = {
      */
     attempt: number;
     /**
-     * The lease's generation, which can fence writes to other systems.
+     * It increases with every grant, so it can fence writes to other systems.
      */
     generation: number;
     /**
-     * Aborted if the attempt times out, the lease is lost or the worker stops.
+     * Aborted if the attempt times out, the lease is lost or the worker stops. If the
+     * handler has read this property, the message is then repeated, even if the handler returns.
      */
     signal: AbortSignal;
 };
@@ -43,11 +52,6 @@ export type Checkpoint = {
     error: string;
     running: boolean;
     dead_letters: number;
-};
-export type Cursor = {
-    offset: string;
-    checkpoint: Checkpoint;
-    retry_after_ms: number;
 };
 export type PendingStream = {
     path: string;
@@ -64,33 +68,37 @@ export type PendingStream = {
  * @property {string} nextOffset The offset just after the append that contains the message.
  * @property {number} index The position in that append. With `path` and `nextOffset`, it identifies the message.
  * @property {number} attempt One more than the number of the message's failed attempts.
- * @property {number} generation The lease's generation, which can fence writes to other systems.
- * @property {AbortSignal} signal Aborted if the attempt times out, the lease is lost or the worker stops.
+ * @property {number} generation It increases with every grant, so it can fence writes to other systems.
+ * @property {AbortSignal} signal Aborted if the attempt times out, the lease is lost or the worker stops. If the
+ *   handler has read this property, the message is then repeated, even if the handler returns.
  */
 /**
  * The progress within the append that follows an offset.
  * @typedef {{checksum: number, processed: number, failures: number, error: string, running: boolean,
  *   dead_letters: number}} Checkpoint
  */
-/** @typedef {{offset: string, checkpoint: Checkpoint, retry_after_ms: number}} Cursor */
 /** @typedef {{path: string, acked_offset: string, tail_offset: string, checkpoint?: Checkpoint}} PendingStream */
-/** The attempts on one stream under one lease. */
+/** The attempts on one stream, from its grant until `close` returns it. */
 export declare class StreamAttempts {
     #private;
-    path: string;
     /**
+     * @param {import("./pool.js").Pool} pool
      * @param {import("./claim.js").Claim} claim
-     * @param {PendingStream} stream
+     * @param {import("./claim.js").HeldStream} stream
      */
-    constructor(claim: import("./claim.js").Claim, stream: PendingStream);
-    /** Whether a worker was lost during the next message's last attempt. */
-    get wasLost(): boolean;
-    /** Whether the next attempt must be the worker's only one, to show if the message causes the crashes. */
+    constructor(pool: import("./pool.js").Pool, claim: import("./claim.js").Claim, stream: import("./claim.js").HeldStream);
+    /** Whether this grant allows another attempt. */
+    get hasWork(): boolean;
+    /** Whether the next attempt decides if the message kills its worker, and must therefore run alone. */
     get mustRunAlone(): boolean;
-    /**
-     * Process messages for one turn, and store the cursor.
-     * @returns {Promise<boolean>} Whether the stream needs another turn.
-     * @throws {ClusterError} A request has failed. A later claim hands out the stream again.
-     */
-    serveTurn(): Promise<boolean>;
+    /** Start an attempt on the next message. Return false if there is none, or if it needs no attempt. */
+    start(): Promise<boolean>;
+    /** Call the handler for the attempt that has started, and record its outcome. */
+    finish(): Promise<void>;
+    /** Store the cursor now. If the server cannot, return false, and leave the stream to a later grant. */
+    store({ isRunning }?: {
+        isRunning?: boolean | undefined;
+    }): Promise<boolean>;
+    /** Return the stream. An attempt that has not ended counts as interrupted, unless it has blocked the event loop. */
+    close(): void;
 }

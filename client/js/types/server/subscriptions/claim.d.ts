@@ -1,93 +1,70 @@
-import type { Handler, WorkOptions } from "./options.js";
-export type Grant = {
-    wake_id: string;
+import type { Ack, Exchange, ExchangeResult, Grant } from "./requests.js";
+export type HeldStream = {
+    grant: Grant;
     generation: number;
-    token: string;
-    lease_ttl_ms: number;
-    streams: import("./attempts.js").PendingStream[];
-};
-export type Worker = {
-    cluster: import("../cluster.js").Cluster;
-    subscription: string;
-    handler: Handler;
-    options: Required<WorkOptions>;
     /**
-     * By path, the cursors that are not stored yet. They
-     * outlive a lease, so that an outage neither repeats a processed message nor looks like a crash.
+     * Aborted when the lease is lost, or the worker interrupts its attempts.
      */
-    unsent: Map<string, import("./attempts.js").Cursor>;
+    signal: AbortSignal;
+    warn: (message: string, error?: unknown) => void;
 };
 /**
- * @typedef {object} Grant The response to a claim.
- * @property {string} wake_id
+ * @typedef {object} HeldStream A stream that a slot serves.
+ * @property {Grant} grant
  * @property {number} generation
- * @property {string} token
- * @property {number} lease_ttl_ms
- * @property {import("./attempts.js").PendingStream[]} streams
+ * @property {AbortSignal} signal Aborted when the lease is lost, or the worker interrupts its attempts.
+ * @property {(message: string, error?: unknown) => void} warn
  */
-/**
- * @typedef {object} Worker The state that a worker's successive claims of one subscription share.
- * @property {import("../cluster.js").Cluster} cluster
- * @property {string} subscription
- * @property {Handler} handler
- * @property {Required<WorkOptions>} options
- * @property {Map<string, import("./attempts.js").Cursor>} unsent By path, the cursors that are not stored yet. They
- *   outlive a lease, so that an outage neither repeats a processed message nor looks like a crash.
- */
-/** The holder of one lease. It sends heartbeats while its streams take turns. */
+/** The client of one claim. The requests of all slots that wait at the same time share one exchange. */
 export declare class Claim {
     #private;
-    cluster: import("../cluster.js").Cluster;
     subscription: string;
-    handler: Handler;
-    options: Required<WorkOptions>;
-    unsent: Map<string, import("./attempts.js").Cursor>;
-    generation: number;
-    /** Aborted when no further attempt may start. */
-    signal: AbortSignal;
-    requestOptions: {
-        timeoutMs: number;
-    };
+    /** By path, the streams that slots are serving. */
+    served: Map<string, AbortController>;
+    /** The served paths that were lost because the event loop was blocked. */
+    stalled: Set<any>;
+    /** The time after which a failed exchange is not retried. */
+    giveUpAtMs: number;
     /**
-     * The controllers of the handler calls in flight.
-     * @type {Set<AbortController>}
+     * @param {string} subscription
+     * @param {Exchange} exchange
+     * @param {Required<import("./options.js").WorkOptions>["onWarning"]} onWarning
+     * @param {() => void} onChange
      */
-    attempts: Set<AbortController>;
-    /**
-     * @param {Worker} worker
-     * @param {Grant} grant
-     */
-    constructor({ cluster, subscription, handler, options, unsent }: Worker, grant: Grant);
-    /** Whether the lease has ended, or another worker may hold it. */
+    constructor(subscription: string, exchange: Exchange, onWarning: Required<import("./options.js").WorkOptions>["onWarning"], onChange: () => void);
+    /** Whether the claim may exist on the server, or is about to. */
+    get isActive(): boolean;
+    get isUnused(): boolean;
+    /** Whether a slot still serves a stream of a lost lease. That stream must not be granted again meanwhile. */
     get isLost(): boolean;
-    /** Whether the lease was lost because a handler had blocked the event loop. */
-    get wasLostByStall(): boolean;
+    /** Whether the server knows of every stream that was returned. */
+    get isSettled(): boolean;
+    /** @returns {Promise<HeldStream | undefined>} A stream that the caller must `release`, if one is granted. */
+    take(): Promise<HeldStream | undefined>;
+    /** @param {Grant} grant A stream, whose unsent cursor is returned unless the server has it or a later one. */
+    recall(grant: Grant): {
+        path: string;
+        offset: string;
+        retry_after_ms: number;
+        checkpoint: {
+            running: boolean;
+            checksum: number;
+            processed: number;
+            failures: number;
+            error: string;
+            dead_letters: number;
+        };
+    } | undefined;
     /**
-     * Process the pending work for as long as it gets slots, and end the lease.
-     * @param {import("./slots.js").SlotAllocator} slots
-     * @param {object} [options]
-     * @param {() => Promise<Grant>} [options.repeatClaim] Returns the same lease with the work that is pending now.
-     *   Without it, the claim ends after half a second, and leaves the remaining work to the next one.
-     * @param {AbortSignal} [options.signal] Aborts the handler calls, without counting their attempts.
-     * @returns {Promise<boolean>} Whether work is still pending.
-     * @throws {ClusterError} The lease was lost, or could not be ended.
+     * @param {Ack} ack The cursor of a stream that the caller keeps.
+     * @returns {Promise<ExchangeResult | undefined>} The response, unless the stream's signal is aborted first.
      */
-    run(slots: import("./slots.js").SlotAllocator, { repeatClaim, signal }?: {
-        repeatClaim?: () => Promise<Grant>;
-        signal?: AbortSignal;
-    }): Promise<boolean>;
+    store(ack: Ack): Promise<ExchangeResult | undefined>;
     /**
-     * Store the cursor of a stream. Each request names one stream, so a shard that is down cannot fail the others.
-     * @param {string} path
-     * @param {import("./attempts.js").Cursor} cursor
+     * @param {string} path The stream to return.
+     * @param {Ack} [ack] Its cursor. A running checkpoint reports an interrupted attempt.
      */
-    store(path: string, cursor: import("./attempts.js").Cursor): Promise<void>;
-    /**
-     * @param {string} message
-     * @param {{stream?: string, error?: unknown}} fields
-     */
-    warn(message: string, fields: {
-        stream?: string;
-        error?: unknown;
-    }): void;
+    release(path: string, ack?: Ack): void;
+    /** @param {unknown} reason The reason with which the signals of all served streams are aborted. */
+    interrupt(reason: unknown): void;
 }

@@ -10,8 +10,9 @@ export type WorkOptions = {
      */
     delayMs?: number;
     /**
-     * The time after which an attempt fails. The default is ten minutes. The worker then
-     * aborts `work.signal` and continues, even if the handler ignores the signal.
+     * The time after which `work.signal` is aborted. The default is ten minutes. The stream
+     * then waits for the handler for another timeout, but at least a minute. A late return is a success, unless the
+     * handler has read `work.signal`.
      */
     timeoutMs?: number;
     /**
@@ -29,14 +30,19 @@ export type WorkOptions = {
     }) => void;
 };
 export type Handler = (work: import("./attempts.js").WorkItem) => unknown;
+export type ResolvedOptions = Required<WorkOptions> & {
+    handler: Handler;
+    drainTimeoutMs: number;
+};
 /**
  * @typedef {object} WorkOptions Give all workers of a subscription the same values.
  * @property {number} [maxAttempts] The number of failed attempts, by all workers together, after which a message is
  *   dead-lettered. The default is 5. A message that kills its process gets at least three attempts.
  * @property {number} [delayMs] The backoff after the first failure. It doubles with each failure, up to ten minutes.
  *   The default is one second.
- * @property {number} [timeoutMs] The time after which an attempt fails. The default is ten minutes. The worker then
- *   aborts `work.signal` and continues, even if the handler ignores the signal.
+ * @property {number} [timeoutMs] The time after which `work.signal` is aborted. The default is ten minutes. The stream
+ *   then waits for the handler for another timeout, but at least a minute. A late return is a success, unless the
+ *   handler has read `work.signal`.
  * @property {number} [concurrency] The number of slots, each of which processes one stream at a time. The default is 10.
  * @property {(message: string, fields: {subscription: string, stream?: string, error?: unknown}) => void} [onWarning]
  *   Receives the failures that the worker handles itself. The default is `console.warn`. `subscription` is empty if a
@@ -47,10 +53,13 @@ export type Handler = (work: import("./attempts.js").WorkItem) => unknown;
  * @param {import("./attempts.js").WorkItem} work
  * @returns {unknown}
  */
+/** @typedef {Required<WorkOptions> & {handler: Handler, drainTimeoutMs: number}} ResolvedOptions */
 /**
  * Validate the options, and fill in their defaults.
  * @param {Handler} handler
- * @param {WorkOptions} options
- * @returns {Required<WorkOptions>}
+ * @param {WorkOptions & {drainTimeoutMs?: number}} options
+ * @returns {ResolvedOptions}
  */
-export declare function resolveOptions(handler: Handler, options: WorkOptions): Required<WorkOptions>;
+export declare function resolveOptions(handler: Handler, options: WorkOptions & {
+    drainTimeoutMs?: number;
+}): ResolvedOptions;

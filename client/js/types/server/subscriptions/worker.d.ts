@@ -1,6 +1,7 @@
 export type WorkerOptions = import("./options.js").WorkOptions & {
     name?: string;
     signal?: AbortSignal;
+    drainTimeoutMs?: number;
 };
 export type SubscriptionOptions = {
     /**
@@ -20,14 +21,20 @@ export type SubscriptionOptions = {
      */
     wakeStream?: string;
     /**
+     * Let several workers hold different streams at once. Each stream stays in order, in one
+     * worker at a time. False also confirms a shared subscription. For an existing one, use `shareSubscription`.
+     */
+    shared?: boolean;
+    /**
      * How long a lease lasts without a heartbeat. The default is 30 seconds.
      */
     leaseMs?: number;
 };
 /**
- * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal}} WorkerOptions Other workers see
- *   `name` as the lease holder. `signal` stops the worker: it aborts `work.signal`, waits for the handler calls, and
- *   releases the leases. A call that then throws does not count as a failure.
+ * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal, drainTimeoutMs?: number}} WorkerOptions
+ *   Other workers see `name` as the lease holder. `signal` stops the worker: it starts nothing further, and lets its
+ *   handlers continue for `drainTimeoutMs`, which is 0 by default. It then aborts `work.signal`, waits for the handlers
+ *   until their timeout, and returns its streams. An interrupted attempt counts as no failure, and is repeated first.
  */
 /**
  * @typedef {object} SubscriptionOptions
@@ -35,6 +42,8 @@ export type SubscriptionOptions = {
  * @property {string[]} [streams] Paths to link explicitly. The streams need not exist yet.
  * @property {string} [webhook] The URL to notify of new data. Without it, `runWorker` claims the work.
  * @property {string} [wakeStream] The stream that notifies workers. The default is `wakes/ID`.
+ * @property {boolean} [shared] Let several workers hold different streams at once. Each stream stays in order, in one
+ *   worker at a time. False also confirms a shared subscription. For an existing one, use `shareSubscription`.
  * @property {number} [leaseMs] How long a lease lasts without a heartbeat. The default is 30 seconds.
  */
 /**
@@ -44,9 +53,18 @@ export type SubscriptionOptions = {
  * @param {string} id
  * @param {SubscriptionOptions} options
  * @throws {ClusterError} An option is invalid, a scope is missing, the subscription exists with other options, or it is
- *   suspended and the caller may not resume it.
+ *   suspended and the caller may not resume it. With `shared`, the code is `upgrade_incomplete` below feature level 3.
  */
 export declare function createSubscription(cluster: import("../cluster.js").Cluster, id: string, options: SubscriptionOptions): Promise<void>;
+/**
+ * Let several workers hold different streams of a subscription at once. This keeps all cursors, and cannot be undone.
+ * Older workers are then refused, so upgrade them first.
+ * @param {import("../cluster.js").Cluster} cluster
+ * @param {string} id
+ * @throws {ClusterError} The subscription is missing, uses a webhook or has another owner, or the cluster is below
+ *   feature level 3.
+ */
+export declare function shareSubscription(cluster: import("../cluster.js").Cluster, id: string): Promise<void>;
 /**
  * Call a handler for each message of a subscription, in order within each stream and concurrently across streams.
  *
