@@ -5,6 +5,7 @@ import { ClusterError } from "../server/cluster.js";
 import { NO_CHECKPOINT } from "../server/subscriptions/attempts.js";
 import { resolveOptions } from "../server/subscriptions/options.js";
 import { Pool } from "../server/subscriptions/pool.js";
+import { runWorker } from "../server/subscriptions/worker.js";
 
 const WORKER_LOST = "WorkerLost: the worker crashed, hung or was disconnected during the attempt";
 const LEASE_MS = 30_000;
@@ -29,7 +30,8 @@ function failAtOnce() {
 }
 
 function failAtTimeout(_, timeoutMs) {
-  return new Promise((_, reject) => setTimeout(reject, timeoutMs, new Error("no response")));
+  const error = new ClusterError("no response", { status: 0, code: "unreachable" });
+  return new Promise((_, reject) => setTimeout(reject, timeoutMs, error));
 }
 
 /** A worker whose runs last until the test finishes them, and its server. A path starts with its subscription's ID. */
@@ -172,6 +174,54 @@ test("a subscription whose shard is down occupies one slot", async (t) => {
   await worker.submit(...backlog("a", 5));
   await worker.submit(...backlog("b", 5));
   assert.deepEqual(worker.running, ["b/0", "b/1"]);
+});
+
+test("repeated announcements give no further slot to a subscription whose shard is down", async (t) => {
+  const worker = new Worker(t, { concurrency: 3 });
+  worker.onRequest = (request, timeoutMs, id) => id === "a" && failAtTimeout(request, timeoutMs);
+  for (const stream of backlog("a", 5)) await worker.submit(stream);
+  await worker.submit(...backlog("b", 5));
+  assert.deepEqual(worker.running, ["b/0", "b/1"]);
+});
+
+test("an exchange that exceeds a quota is retried after its Retry-After", async (t) => {
+  const worker = new Worker(t, { concurrency: 1 });
+  const headers = new Headers({ "Retry-After": "3" });
+  worker.onRequest = () => Promise.reject(new ClusterError("full", { status: 413, code: "quota_exceeded", headers }));
+  await worker.submit(...backlog("a", 1));
+  worker.onRequest = () => {};
+  await worker.advance(2500);
+  assert.deepEqual(worker.running, []);
+  await worker.advance(1000);
+  assert.deepEqual(worker.running, ["a/0"]);
+});
+
+test("an unexpected exception in an exchange fails the worker", async (t) => {
+  const worker = new Worker(t, { concurrency: 2 });
+  await worker.submit(...backlog("a", 1));
+  const error = new TypeError("unexpected");
+  worker.onRequest = () => Promise.reject(error);
+  await worker.submit(pending("a/1"));
+  assert.deepEqual(worker.running, []);
+  await Promise.all([assert.rejects(worker.pool.close(), error), worker.advance(0)]);
+});
+
+test("a worker outlasts a failure of its token function", async () => {
+  const stopping = new AbortController();
+  let exchangeCount = 0;
+  const cluster = {
+    urlOf: (path) => `http://cluster/${path}`,
+    async send(method, _, { query, signal }) {
+      if (query?.live) await new Promise((_, reject) => signal.addEventListener("abort", reject));
+      if (method === "GET") return { headers: HEADERS, body: Buffer.from('{"id": "a", "wake_stream": "wakes"}') };
+      exchangeCount++;
+      if (exchangeCount === 1) throw new Error("the identity provider is down");
+      stopping.abort();
+      return { body: Buffer.from('{"grants": [], "unstored": []}') };
+    },
+  };
+  await runWorker(cluster, "a", assert.fail, { signal: stopping.signal });
+  assert.equal(exchangeCount, 2);
 });
 
 test("slots that finish together acknowledge and take more in one exchange", async (t) => {

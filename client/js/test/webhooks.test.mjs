@@ -126,3 +126,18 @@ test("a shard that is down does not keep the lease of a request", async () => {
   assert.equal((await receiver.handle(request({ body }), handle)).status, 204);
   assert.deepEqual([handle.mock.callCount(), heartbeats.at(-1)], [0, true]);
 });
+
+for (const [status, code] of [
+  [413, "quota_exceeded"],
+  [409, "FENCED"],
+]) {
+  test(`responds with 503 if an acknowledgement fails with ${code}`, async () => {
+    await receiver.verify(request());
+    fetchKeys.mock.mockImplementation(async (_, { method, body }) => {
+      if (method !== "POST") return new Response("data", { headers: { "Stream-Next-Offset": "1" } });
+      return JSON.parse(body).acks.length > 0 ? Response.json({ error: { code } }, { status }) : Response.json({});
+    });
+    const body = JSON.stringify({ ...WAKE, streams: [{ path: "a", acked_offset: "0", tail_offset: "1" }] });
+    assert.equal((await receiver.handle(request({ body }), assert.fail, { onWarning() {} })).status, 503);
+  });
+}

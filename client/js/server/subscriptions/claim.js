@@ -1,13 +1,14 @@
 // The streams that a worker holds in one subscription. They change only through exchanges, one at a time.
 import { sleep } from "../../connection/abort.js";
 import { ClusterError } from "../cluster.js";
-import { isPermanent, PAUSE_MS, REQUEST_TIMEOUT_MS } from "./requests.js";
+import { isRetryable, PAUSE_MS, REQUEST_TIMEOUT_MS } from "./requests.js";
 
 /** @import { Ack, Exchange, ExchangeResult, Grant } from "./requests.js" */
 
 const HEARTBEATS_PER_LEASE = 3;
 /** A failed exchange is retried early, because the next attempt may reach another node. */
 const RETRIES_PER_LEASE = 30;
+const UNAPPLIED_CODES = ["unavailable", "upgrade_incomplete", "quota_exceeded"];
 
 /**
  * @typedef {object} HeldStream A stream that a slot serves.
@@ -21,6 +22,7 @@ const RETRIES_PER_LEASE = 30;
 export class Claim {
   #exchange;
   #onWarning;
+  #onError;
   #onChange;
   #id = crypto.randomUUID();
   #sequence = 0;
@@ -46,12 +48,14 @@ export class Claim {
    * @param {string} subscription
    * @param {Exchange} exchange
    * @param {Required<import("./options.js").WorkOptions>["onWarning"]} onWarning
+   * @param {(error: unknown) => void} onError Receives the failure of an exchange.
    * @param {() => void} onChange
    */
-  constructor(subscription, exchange, onWarning, onChange) {
+  constructor(subscription, exchange, onWarning, onError, onChange) {
     this.subscription = subscription;
     this.#exchange = exchange;
     this.#onWarning = onWarning;
+    this.#onError = onError;
     this.#onChange = onChange;
   }
 
@@ -67,6 +71,11 @@ export class Claim {
   /** Whether a slot still serves a stream of a lost lease. That stream must not be granted again meanwhile. */
   get isLost() {
     return [...this.served.keys()].some((path) => !this.#held.has(path));
+  }
+
+  /** Whether the claim holds nothing and awaits a response, which can take long during an outage. */
+  get isStarting() {
+    return this.#isSending && this.#sequence > 0 && this.#held.size === 0;
   }
 
   /** Whether the server knows of every stream that was returned. */
@@ -123,7 +132,8 @@ export class Claim {
       await sleep(0); // Slots that finish together share one write.
       this.#isDue = false;
       const takers = this.#takers.splice(0);
-      const isSent = await this.#send(this.isLost ? [] : takers);
+      const eligible = this.isLost ? [] : takers;
+      const isSent = await this.#send(eligible).catch((error) => this.#handleError(error, eligible.length > 0));
       for (const resolve of takers) resolve(); // This has no effect on those that have a grant.
       this.#onChange();
       if (!isSent && this.#timers.length > 0) {
@@ -144,16 +154,7 @@ export class Claim {
     const request = { claim_id: this.#id, sequence: this.#sequence, acks, keep, take: takers.length };
     const timeoutMs = Math.min(keep.length > 0 ? this.#leaseMs / HEARTBEATS_PER_LEASE : Infinity, REQUEST_TIMEOUT_MS);
     const sentMs = performance.now();
-    let result;
-    try {
-      result = await this.#exchange(this.subscription, request, timeoutMs);
-    } catch (/** @type {any} */ error) {
-      const isUnapplied = ["unavailable", "upgrade_incomplete"].includes(error?.code);
-      if (isPermanent(error) || performance.now() >= this.giveUpAtMs) this.#lose(error);
-      // The next exchange returns the grants of a response that was lost.
-      else if (!isUnapplied && takers.length > 0 && this.#timers.length === 0) this.#startTimers(performance.now());
-      return false;
-    }
+    const result = await this.#exchange(this.subscription, request, timeoutMs);
     for (const ack of acks) {
       if (this.#unsent.get(ack.path) === ack && !result.unstored.includes(ack.path)) this.#unsent.delete(ack.path);
     }
@@ -168,6 +169,16 @@ export class Claim {
     this.#stopTimers();
     if (this.#held.size > 0) this.#startTimers(sentMs);
     return true;
+  }
+
+  /** @type {(error: any, wasTaking: boolean) => false} */
+  #handleError(error, wasTaking) {
+    this.#onError(error);
+    const isUnapplied = error?.status === 429 || UNAPPLIED_CODES.includes(error?.code);
+    if (!isRetryable(error) || performance.now() >= this.giveUpAtMs) this.#lose(error);
+    // The next exchange returns the grants of a response that was lost.
+    else if (!isUnapplied && wasTaking && this.#timers.length === 0) this.#startTimers(performance.now());
+    return false;
   }
 
   /** @type {(grant: Grant, generation: number) => HeldStream} */

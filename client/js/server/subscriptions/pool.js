@@ -4,7 +4,7 @@ import { sleep } from "../../connection/abort.js";
 import { StreamAttempts } from "./attempts.js";
 import { Candidates } from "./candidates.js";
 import { Claim } from "./claim.js";
-import { isPermanent, REQUEST_TIMEOUT_MS } from "./requests.js";
+import { isPermanent, isRetryable, REQUEST_TIMEOUT_MS } from "./requests.js";
 
 /** The time after which a slot starts no further message of a subscription while other streams wait. */
 const TURN_MS = 250;
@@ -112,7 +112,8 @@ export class Pool {
    * @param {string} id
    */
   #mayGetTurn(id) {
-    if (this.#claims.get(id)?.isLost) return false;
+    const claim = this.#claims.get(id);
+    if (claim?.isLost || claim?.isStarting) return false;
     if (!this.#backlogs.has(id) || [...this.#backlogs].at(-1) === id) return true;
     const oldest = this.#turnCount - LONG_TURN_ROUNDS * this.options.concurrency;
     return [...this.#turns].some((turn) => turn.subscription === id && turn.number < oldest);
@@ -199,8 +200,10 @@ export class Pool {
       if (claim.served.size === 0) this.#backlogs.delete(id);
       this.#notify();
     };
+    const exchange = this.#exchange.bind(this);
+    const onError = this.#handleError.bind(this, id);
     /** @type {Claim} */
-    const claim = this.#claims.get(id) ?? new Claim(id, this.#exchange.bind(this), this.options.onWarning, review);
+    const claim = this.#claims.get(id) ?? new Claim(id, exchange, this.options.onWarning, onError, review);
     this.#claims.set(id, claim);
     return claim;
   }
@@ -212,10 +215,7 @@ export class Pool {
   async #exchange(id, request, timeoutMs) {
     const { candidates } = this;
     candidates.beginRequest(id);
-    const result = await this.#send(id, request, timeoutMs).catch((error) => {
-      this.#handleError(id, error);
-      throw error;
-    });
+    const result = await this.#send(id, request, timeoutMs);
     this.#outage = undefined;
     const isExclusive = !result.shared && request.keep.length + result.grants.length > 0;
     if (isExclusive && result.has_more) this.#backlogs.add(id);
@@ -238,7 +238,8 @@ export class Pool {
 
   /** @type {(subscription: string, error: any) => void} */
   #handleError(subscription, error) {
-    if (!isPermanent(error)) return this.#backOff(subscription, error);
+    if (isRetryable(error)) return this.#backOff(subscription, error);
+    if (!isPermanent(error)) return this.fail(error); // The error is not the cluster's, so it is a bug.
     if (error.code === "FENCED") return this.candidates.add(subscription);
     this.candidates.remove(subscription); // A wake event follows if a holder leaves work behind, or a suspension ends.
     if (error.code === "ALREADY_CLAIMED") return;
@@ -255,13 +256,13 @@ export class Pool {
   /** @type {(subscription: string, error: any) => void} */
   #backOff(subscription, error) {
     const nowMs = performance.now();
-    const silentMs = error?.code === "upgrade_incomplete" ? 0 : REQUEST_TIMEOUT_MS; // An election needs no warning.
+    const silentMs = error.code === "upgrade_incomplete" ? 0 : REQUEST_TIMEOUT_MS; // An election needs no warning.
     this.#outage ??= { backoffMs: MIN_BACKOFF_MS, warnAtMs: nowMs + silentMs };
     if (nowMs >= this.#outage.warnAtMs) {
       this.#outage.warnAtMs = nowMs + REQUEST_TIMEOUT_MS;
       this.options.onWarning("worker request failed (retrying)", { subscription, error });
     }
-    const retryAfterMs = 1000 * Number(error?.headers?.get("retry-after")) || 0;
+    const retryAfterMs = 1000 * Number(error.headers.get("retry-after")) || 0;
     this.candidates.remove(subscription, Math.max(retryAfterMs, this.#outage.backoffMs * (0.5 + Math.random() / 2)));
     this.#outage.backoffMs = Math.min(2 * this.#outage.backoffMs, MAX_RECHECK_MS);
   }

@@ -62,5 +62,10 @@ export const parseJson = (data) => JSON.parse(new TextDecoder().decode(data));
  * @returns {error is ClusterError}
  */
 export function isPermanent(error) {
-  return error instanceof ClusterError && !error.isTemporary && !RETRYABLE_CODES.includes(error.code);
+  return error instanceof ClusterError && !isRetryable(error);
+}
+
+/** @param {unknown} error */
+export function isRetryable(error) {
+  return error instanceof ClusterError && (error.isTemporary || RETRYABLE_CODES.includes(error.code));
 }

@@ -105,7 +105,7 @@ export class WakeSearch {
     const { candidates } = this.#pool;
     const isServed = this.#subscription ? (/** @type {unknown} */ id) => id === this.#subscription : isValidId;
     const ids = events.map((event) => event?.subscription_id).filter(isServed);
-    for (const id of ids) candidates.add(id);
+    for (const id of new Set(ids)) candidates.add(id);
     const startMs = performance.now();
     if (this.#subscription || startMs < this.#lookUpAtMs || ids.every((id) => candidates.owners.has(id))) return;
     await this.#list(OWNER_LOOKUP_OPTIONS).catch(() => {}); // The work continues.

@@ -76,7 +76,8 @@ export class WakeLease {
     const headers = { Authorization: `Bearer ${callback_token}` };
     const body = JSON.stringify({ wake_id, generation, acks, done, idempotency_key: this.#idempotencyKey });
     await this.#cluster.send("POST", url, { headers, body, timeoutMs: 0, attemptTimeoutMs }).catch((error) => {
-      if (error?.code === "FENCED") error.code = "wake_ended"; // Unlike a claim, a wake cannot start again.
+      // Unlike a claim, a wake cannot start again or wait for quota.
+      if (["FENCED", "quota_exceeded"].includes(error?.code)) error.code = "wake_ended";
       throw error;
     });
   }

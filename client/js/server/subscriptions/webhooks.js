@@ -138,11 +138,9 @@ export class WebhookReceiver {
       this.#fetchedMs = Date.now();
       this.#lastFetch = this.#fetchKeys();
     }
-    try {
-      await this.#lastFetch;
-    } catch (error) {
+    await this.#lastFetch.catch((error) => {
       if (!this.#keys.has(keyId)) throw error;
-    }
+    });
     const key = this.#keys.get(keyId);
     if (!key) throw new WebhookVerificationError("the webhook is signed with an unknown key");
     return key;

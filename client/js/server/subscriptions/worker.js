@@ -39,12 +39,10 @@ export async function createSubscription(cluster, id, options) {
     ? { type: "webhook", webhook: { url: webhook } }
     : { type: "pull-wake", wake_stream: wakeStream };
   if (!webhook) {
-    try {
-      await createJsonStream(cluster, wakeStream);
-    } catch (error) {
+    await createJsonStream(cluster, wakeStream).catch((error) => {
       // The `wake` scope suffices for a stream that someone else has created.
       if (!(error instanceof ClusterError && error.status === 403)) throw error;
-    }
+    });
   }
   const body = JSON.stringify({ ...delivery, pattern, streams, shared: shared || undefined, lease_ttl_ms: leaseMs });
   const response = await cluster.request("PUT", url, { body });
@@ -115,7 +113,11 @@ async function serve(cluster, source, handler, options) {
   /** @type {import("./requests.js").Exchange} */
   async function exchange(id, request, attemptTimeoutMs) {
     const init = { body: JSON.stringify({ worker: name, ...request }), timeoutMs: 0, attemptTimeoutMs };
-    return parseJson(await postExtension(cluster, subscriptionUrl(cluster, id, "/exchange"), init));
+    const body = await postExtension(cluster, subscriptionUrl(cluster, id, "/exchange"), init).catch((cause) => {
+      if (cause instanceof ClusterError) throw cause;
+      throw new ClusterError(`cannot get a token: ${cause}`, { status: 0, code: "unavailable", cause });
+    });
+    return parseJson(body);
   }
   const pool = new Pool(cluster, resolveOptions(handler, options), exchange, "subscription" in source);
   const search = new WakeSearch(pool, source);

@@ -29,14 +29,17 @@ export declare class Claim {
      * @param {string} subscription
      * @param {Exchange} exchange
      * @param {Required<import("./options.js").WorkOptions>["onWarning"]} onWarning
+     * @param {(error: unknown) => void} onError Receives the failure of an exchange.
      * @param {() => void} onChange
      */
-    constructor(subscription: string, exchange: Exchange, onWarning: Required<import("./options.js").WorkOptions>["onWarning"], onChange: () => void);
+    constructor(subscription: string, exchange: Exchange, onWarning: Required<import("./options.js").WorkOptions>["onWarning"], onError: (error: unknown) => void, onChange: () => void);
     /** Whether the claim may exist on the server, or is about to. */
     get isActive(): boolean;
     get isUnused(): boolean;
     /** Whether a slot still serves a stream of a lost lease. That stream must not be granted again meanwhile. */
     get isLost(): boolean;
+    /** Whether the claim holds nothing and awaits a response, which can take long during an outage. */
+    get isStarting(): boolean;
     /** Whether the server knows of every stream that was returned. */
     get isSettled(): boolean;
     /** @returns {Promise<HeldStream | undefined>} A stream that the caller must `release`, if one is granted. */

@@ -78,3 +78,5 @@ export declare const parseJson: (data: Uint8Array) => any;
  * @returns {error is ClusterError}
  */
 export declare function isPermanent(error: unknown): error is ClusterError;
+/** @param {unknown} error */
+export declare function isRetryable(error: unknown): boolean;
