@@ -113,11 +113,12 @@ async function serve(cluster, source, handler, options) {
   /** @type {import("./requests.js").Exchange} */
   async function exchange(id, request, attemptTimeoutMs) {
     const init = { body: JSON.stringify({ worker: name, ...request }), timeoutMs: 0, attemptTimeoutMs };
-    const body = await postExtension(cluster, subscriptionUrl(cluster, id, "/exchange"), init).catch((cause) => {
+    const sending = postExtension(cluster, subscriptionUrl(cluster, id, "/exchange"), init);
+    return sending.then(parseJson).catch((cause) => {
       if (cause instanceof ClusterError) throw cause;
-      throw new ClusterError(`cannot get a token: ${cause}`, { status: 0, code: "unavailable", cause });
+      // The token function has failed, or a proxy has answered with a page of its own.
+      throw new ClusterError(`the exchange has failed: ${cause}`, { status: 0, code: "outcome_unknown", cause });
     });
-    return parseJson(body);
   }
   const pool = new Pool(cluster, resolveOptions(handler, options), exchange, "subscription" in source);
   const search = new WakeSearch(pool, source);
