@@ -21,6 +21,7 @@ import { FirstLoad } from "./first-load.js";
 import { ForeignStep, HeldQueue, isChatBusy, NotSentError, waitForAnswer } from "./members.js";
 import { ShownQuestions } from "./shown-questions.js";
 import { StoredAnswers } from "./stored-answers.js";
+import { UndoneRegeneration } from "./undone-regeneration.js";
 import { UnsentQuestions } from "./unsent.js";
 import { Wait } from "./wait.js";
 
@@ -68,6 +69,7 @@ export class Session {
   #queue = new HeldQueue();
   #answers = new StoredAnswers();
   #questions = new ShownQuestions();
+  #undone = new UndoneRegeneration();
   /** @type {AbortSignal | undefined} The signal of the latest subscriber. */
   #subscription;
   /** @type {FirstLoad | undefined} */
@@ -189,6 +191,8 @@ export class Session {
     const isNew = isQuestion && !this.#display.has(last.id);
     const newQuestions = isNew ? this.#findNewQuestions(messages) : [];
     const proof = this.#display.addRequest(messages, run.runId);
+    if (this.#isRegeneration(messages, proof)) messages = this.#repeatUndone(messages, proof);
+    this.#undone.addRequest(run.runId, messages);
     const { view } = proof;
     const [previous, loadError] = await Promise.all([this.#request, this.#firstLoad?.wait()]);
     // The page has not missed a turn if its own previous request is the only new one.
@@ -223,6 +227,20 @@ export class Session {
   }
 
   /**
+   * Return the messages with which a regeneration repeats an undone one, if any, and add the rest to the proof.
+   * `reload()` always asks for the last answer, so a retry looks like a deliberate regeneration of that answer.
+   * @param {Message[]} messages
+   * @param {Proof} proof
+   */
+  #repeatUndone(messages, proof) {
+    const questionId = this.#undone.findQuestionId(this.#position.responseId);
+    const index = messages.findIndex(({ id }) => id === questionId);
+    if (index < 0) return messages;
+    proof.removedIds = [...messages.slice(index + 1).map(({ id }) => id), ...proof.removedIds];
+    return messages.slice(0, index + 1);
+  }
+
+  /**
    * Return a request's new question, after those that it has interrupted before they reached the connection.
    * @param {Message[]} messages They end with a new question.
    */
@@ -250,14 +268,16 @@ export class Session {
   }
 
   /**
-   * Return whether a request only replaces the answer to the last question.
+   * Return whether a request only replaces the answer to the last question, or repeats an undone regeneration.
    * @param {Message[]} messages
    * @param {Proof} proof
    */
   #isRegeneration(messages, { removedIds, truncates }) {
     const last = messages[messages.length - 1];
     if (!truncates || !this.#questions.has(last?.id) || this.#unsent.has(last.id)) return false;
-    return !removedIds.some((id) => this.#questions.has(id)) && !this.#changesStored(messages, []);
+    if (this.#changesStored(messages, [])) return false;
+    if (last.id === this.#undone.findQuestionId(this.#position.responseId)) return true;
+    return !removedIds.some((id) => this.#questions.has(id));
   }
 
   /**
@@ -484,6 +504,7 @@ export class Session {
     if (history.isOwnResponse === false) this.#foreignStep ??= new ForeignStep();
     this.#position = { responseId: history.responseId, appliedId: history.lastResponseId, offset: "" };
     this.#client.reviewError(history.responseId, history.requestIds);
+    this.#undone.observe(history);
 
     const messages = this.#unsent.appendTo(history);
     // If only the reply was lost, the history has the question.

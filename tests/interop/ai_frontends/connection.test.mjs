@@ -132,6 +132,67 @@ for (const count of [3, 1]) {
   });
 }
 
+/** Return two pages with three turns, after the backend has undone the first page's regeneration of the second answer. */
+async function openUndoneRegeneration(t) {
+  const failure = Promise.withResolvers();
+  const faults = { model: [failure.promise], network: [] };
+  const app = new Application(t, { generate: (context) => faults.model.pop() ?? generate(context), onError() {} });
+  const stored = ["first text", "A1", "second text", "A2", "third text", "A3"];
+  const toMessage = (text, index) => ({ ...question(`m${index}`, text), role: index % 2 ? "assistant" : "user" });
+  await app.chats.updateMessages("chat", () => stored.map(toMessage), app);
+  const page = await app.open("chat", {}, async ({ body }, send) => (body && faults.network.pop()) || send());
+  const other = await app.open();
+  reloadWith(page, page.getMessages().slice(0, 3));
+  await eventually(() => assert.deepEqual(textOf(other.getMessages()), stored.slice(0, 3)));
+  failure.reject(new Error("overloaded"));
+  await waitForRemovable([page, other], stored);
+  assert.deepEqual([page.currentError()?.message, other.currentError()?.message], [FAILURE, FAILURE]);
+  return { page, other, stored, faults };
+}
+
+/** Wait for some texts, and then for a later millisecond, in which a request can remove them. */
+async function waitForRemovable(pages, texts) {
+  await waitForText(pages, texts);
+  const shownAtMs = Date.now();
+  await eventually(() => assert.ok(Date.now() > shownAtMs));
+}
+
+for (const name of ["page", "other"]) {
+  test(`reload repeats an undone regeneration of an earlier answer (${name})`, async (t) => {
+    const chat = await openUndoneRegeneration(t);
+    await chat[name].reload();
+    await waitForText([chat.page, chat.other], [...chat.stored.slice(0, 3), "An answer"]);
+    assert.equal(chat[name].currentError(), undefined);
+  });
+}
+
+test("reload repeats an undone regeneration after its retry has failed", async (t) => {
+  const { page, other, stored, faults } = await openUndoneRegeneration(t);
+  faults.network.push(new Response(null, { status: 503 }));
+  await page.reload();
+  await waitForRemovable([page], stored);
+  assert.equal(page.currentError().status, 503);
+  await page.reload();
+  await waitForText([page, other], [...stored.slice(0, 3), "An answer"]);
+});
+
+test("reload regenerates the last answer once the chat has changed after an undone regeneration", async (t) => {
+  const { page, other, stored } = await openUndoneRegeneration(t);
+  await other.sendMessage("text");
+  const texts = [...stored, "text", "An answer"];
+  await waitForRemovable([page], texts);
+  const oldId = page.getMessages().at(-1).id;
+  await page.reload();
+  await waitForText([page, other], texts);
+  assert.notEqual(page.getMessages().at(-1).id, oldId);
+});
+
+test("reload sends an edit of the last question after an undone regeneration", async (t) => {
+  const { page, other, stored } = await openUndoneRegeneration(t);
+  await reloadWith(page, page.getMessages().with(4, question("m4", "edited text")));
+  await waitForText([page, other], [...stored.slice(0, 4), "edited text", "An answer"]);
+});
+
 test("an edit after a failed regeneration replaces its question", async (t) => {
   const app = new Application(t);
   const texts = await app.seed(2);
