@@ -144,6 +144,8 @@ class Sequence {
   owners = new Map();
   #draws = 0;
   #hangingAnswer;
+  /** The last stored message before the latest response, if that response has replaced it. */
+  #replacedMessage;
   #lastWrite = Promise.resolve();
   #fail;
   #failure = new Promise((_resolve, reject) => {
@@ -245,6 +247,7 @@ class Sequence {
       return response;
     }
     const answer = after.at(-1);
+    this.#replacedMessage = before.slice(-1).find((last) => !after.some(({ id }) => id === last.id));
     const continued = isQuestion(sent.at(-1)) ? undefined : sent.at(-1);
     assert.equal(response.headers.get("x-user"), `${page.user}.${page.chat.id}`);
     page.witness.assertResponseIsIntended(continued, !this.isForeign(answer, page));
@@ -566,7 +569,9 @@ class Sequence {
       assert.ok(page.hasConflicted || hasFailed, "the page reports a conflict, but all its requests have succeeded");
       return;
     }
-    assert.equal(error, freshError);
+    // The error of an undone regeneration is not stored, so only the pages that have shown it have it.
+    const isUndone = this.#replacedMessage && this.#replacedMessage.id === stored.at(-1)?.id;
+    if (!(isUndone && ANSWER_FAILURE.test(error))) assert.equal(error, freshError);
     const hasPendingTool = page.chat.lastMessage?.parts.some(({ state }) => state === "input-available");
     const waitsForMember = hasPendingTool && this.isForeign(stored.at(-1), page);
     // The AI SDK holds its queue after a stop or a failure, and while it waits for the user.
