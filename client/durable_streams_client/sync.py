@@ -1379,7 +1379,7 @@ class Subscription(_blocking.Subscription):
             wake_stream: The stream that notifies those workers. It is created if necessary, provided that the token
                 allows it. Several subscriptions may share one. Defaults to ``wakes/NAME``.
             shared: Let several workers hold different streams at once. Each stream stays in order, in one worker at a
-                time. False also confirms a shared subscription. For an existing one, use ``share``.
+                time. A repeated create may omit it. For an existing subscription, use ``share``.
             lease_s: How long a lease lasts without a heartbeat, from 1 to 600 seconds.
             description: Free text.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
@@ -1425,7 +1425,8 @@ class Subscription(_blocking.Subscription):
     def share(self, *, timeout_s: float | None = None) -> None:
         """Let several workers hold different streams at once. This keeps all cursors, and cannot be undone.
 
-        It takes effect when the current lease has ended. ``claim`` and older workers then fail, so upgrade them first.
+        It takes effect at the holder's next request, or after a ``claim`` has ended. ``claim`` and older workers then
+        fail, so upgrade them first.
 
         Args:
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
@@ -1627,8 +1628,8 @@ class Worker(_blocking.Worker):
     def drain(self, timeout_s: float) -> None:
         """Take no further work, let the attempts in progress finish, and return their streams.
 
-        ``run`` then returns, and an iteration ends after its current item. In the blocking API, this method does not
-        wait, so a signal handler may call it.
+        ``run`` then returns, and an iteration ends after its current item. A handler of ``run`` must not await this
+        method, which waits for it. In the blocking API, this method does not wait, so a signal handler may call it.
 
         Args:
             timeout_s: The number of seconds after which ``run`` cancels its handlers. That counts no failure, and

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from durable_streams_client.cli import argtypes, common
-from durable_streams_client.cli.output import format_table_lines, print_lines
+from durable_streams_client.cli.output import format_table_lines, print_lines, printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.signals import SignalRelay
 from durable_streams_client.cli.stream_output import format_page_text
@@ -302,12 +302,12 @@ def _print_subscription(info: SubscriptionDetails, options: argparse.Namespace) 
     summary = f"{info.id}: {info.status}, {state}; delivery: {_delivery_target(info)}"
     if info.last_error is not None:
         summary += f"; last error: {info.last_error.message}"
-    lines = [summary]
+    lines = [printable(summary)]
     if info.backlog is not None and (info.backlog.streams or info.backlog.truncated):
         size_bytes, streams = _format_backlog(info.backlog)
         wait = f"; longest wait: {info.longest_wait_s:.0f}s" if info.type == "pull-wake" else ""
         lines.append(f"backlog bytes: {size_bytes}; lagging streams: {streams}{wait}")
-    lines += (f"worker {worker.name}: {', '.join(worker.streams) or '-'}" for worker in info.workers)
+    lines += (printable(f"worker {worker.name}: {', '.join(worker.streams) or '-'}") for worker in info.workers)
     omission = _describe_omission(info)
     if omission is not None:
         lines.append(omission)

@@ -40,10 +40,12 @@ def check_handler(handler: Callable[..., object], argument_count: int = 1) -> No
 async def invoke(handler: Callable[..., object], *arguments: object) -> None:
     """Call a function, and await its result if that is possible."""
     result = handler(*arguments)
-    if inspect.isawaitable(result):
-        await result
-    elif inspect.isgenerator(result) or inspect.isasyncgen(result):
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise InvalidHandlerError(_GENERATOR)
+    if inspect.isawaitable(result):
+        result = await result
+    while inspect.iscoroutine(result):  # An async wrapper has omitted its `await`.
+        result = await result
 
 
 class HandlerCall:

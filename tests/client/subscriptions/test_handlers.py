@@ -200,3 +200,35 @@ async def test_exit_from_a_handler_leaves_no_lease_and_counts_no_attempt(target,
         assert (result.stdout, result.stderr) == (f"{exception}\n", "")
         async with subscription.worker() as worker:
             assert [(await anext(worker)).attempt for _ in range(2)] == [1, 1]
+
+
+async def test_exception_without_a_text_fails_only_its_message():
+    class UnprintableError(Exception):
+        def __str__(self):
+            raise AttributeError
+
+    def handle(_work):
+        raise UnprintableError
+
+    async with running_pool() as pool:
+        await pool.subscribe("a")
+        await pool.submit("a", 1)
+        await serve(pool, handle, max_attempts=1)
+        (letter,) = (await pool.client.stream("a/0.dead-letters/a").read()).json()
+        assert letter["error"] == "UnprintableError"
+
+
+async def test_coroutine_that_an_async_handler_returns_is_awaited():
+    seen = []
+
+    async def handle(work):
+        seen.append(work.path)
+
+    async def wrap(work):
+        return handle(work)
+
+    async with running_pool() as pool:
+        await pool.subscribe("a")
+        await pool.submit("a", 1)
+        await serve(pool, wrap)
+        assert seen == ["a/0"]

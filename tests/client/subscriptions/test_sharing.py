@@ -53,19 +53,19 @@ async def test_small_tenant_gets_freed_slots_despite_a_backlog():
         assert Counter(path.split("/")[1] for path in pool.running) == {"big": 2, "small": 2}
 
 
-async def test_sharing_a_busy_subscription_waits_for_its_lease_and_repeats_nothing():
+async def test_sharing_a_busy_subscription_does_not_wait_for_its_runs_and_repeats_nothing():
     async with running_pool() as pool:
         await pool.subscribe("a")
-        await pool.submit("a", 5, 10, 500, 500, 500, 500)
+        await pool.submit("a", *[500] * 6)
         pool.add_worker(2)
         await pool.wait_until(lambda: len(pool.running) == 2)
         pool.add_worker(2)
         await pool.client.subscription("a").share()
-        await asyncio.sleep(8)
-        assert pool.running == {"a/1": 0}
-        await asyncio.sleep(4)
+        await asyncio.sleep(5)
+        assert Counter(pool.running.values()) == {0: 2}
+        await asyncio.sleep(60)
         assert Counter(pool.running.values()) == {0: 2, 1: 2}
-        assert len(pool.starts) == 6
+        assert len(pool.starts) == 4
 
 
 async def test_runs_that_end_together_share_one_exchange():

@@ -74,22 +74,17 @@ def find_held(subscription: IndexedSubscription, request: ExchangeRequest, now_m
     return held
 
 
-def is_exclusive(subscription: IndexedSubscription, request: ExchangeRequest) -> bool:
-    """Return whether a request that ``find_held`` has accepted uses the exclusive lease.
-
-    A lease from before the subscription was shared lasts until its worker has returned all streams.
-    """
-    return not subscription.is_shared or (subscription.exclusive_holder is not None and bool(request.keep))
-
-
 def store(subscription: IndexedSubscription, request: ExchangeRequest, update: ClaimUpdate) -> ExtendedChange:
-    """Return the record that renews or ends a claim. The generation of its grants is the lease's next one."""
+    """Return the record that renews or ends a claim. The generation of its grants is the lease's next one.
+
+    If the subscription was shared during an exclusive lease, that lease ends, and a claim gets the kept streams.
+    """
     lease = subscription.lease
     if update.granted:
         lease = replace(lease, generation=lease.generation + 1)
     due_ms = update.now_ms + subscription.checked_definition.spec.lease_ttl_ms
     paths = {*request.keep, *update.granted}
-    if paths and is_exclusive(subscription, request):
+    if paths and not subscription.is_shared:
         wake = Wake(update.wake_id, due_ms, request.worker, request.sequence, request.claim_id, update.claimant)
         return ExtendedChange(lease=SubscriptionLease(lease.generation, wake))
 
@@ -104,7 +99,8 @@ def store(subscription: IndexedSubscription, request: ExchangeRequest, update: C
     elif request.claim_id in subscription.claims:
         claims[request.claim_id] = None
     returned = [path for path in sorted(update.held) if path not in paths and path in subscription.holders]
-    holders = dict.fromkeys(returned) | dict.fromkeys(update.granted, request.claim_id)
+    added = [path for path in request.keep if path not in subscription.holders]
+    holders = dict.fromkeys(returned) | dict.fromkeys([*added, *update.granted], request.claim_id)
     return ExtendedChange(lease=None if lease == subscription.lease else lease, claims=claims, holders=holders)
 
 
@@ -115,4 +111,5 @@ def end(subscription: IndexedSubscription, claim_ids: Collection[str]) -> Extend
 
 
 def _fenced(lease: SubscriptionLease) -> SubscriptionError:
-    return SubscriptionError("FENCED", "the claim has ended, or has a later request", generation=lease.generation)
+    message = "the claim has ended, has a later request, or does not hold a stream that it keeps"
+    return SubscriptionError("FENCED", message, generation=lease.generation)

@@ -46,7 +46,7 @@ _SPEC: Schema = {
         wake_stream=explain(nullable(STRING), "Required for `pull-wake`: the stream that receives wake events."),
         lease_ttl_ms={**integer(validation.MIN_LEASE_MS, validation.MAX_LEASE_MS), "default": DEFAULT_LEASE_MS},
         description={**nullable(STRING), "maxLength": validation.MAX_DESCRIPTION_CHARS},
-        shared=explain(BOOLEAN, "Whether several workers may hold different streams. False also confirms that."),
+        shared=explain(BOOLEAN, "Whether several workers may hold different streams. A repeated create may omit it."),
     ),
     "examples": [{"type": "pull-wake", "pattern": "chats/*", "wake_stream": "wakes/agents"}],
 }
@@ -120,7 +120,7 @@ _EXCHANGE_RESULT = record(
         "shared": BOOLEAN,
         "has_more": explain(BOOLEAN, "Whether further streams wait."),
         "has_interrupted": explain(BOOLEAN, "Whether the next of those was lost or interrupted."),
-        "unstored": explain(array(STRING), "The streams whose acks were not stored."),
+        "unstored": explain(array(STRING), "The streams whose acks must be sent again, after an outage or a quota."),
         "unconfirmed": explain(array(STRING), "The kept streams whose `running` checkpoint is not their cursor."),
         "warning": explain(STRING, "Why streams may have been withheld. If it is not empty, ask again later."),
     }

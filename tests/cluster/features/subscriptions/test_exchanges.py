@@ -275,9 +275,10 @@ async def test_share_keeps_checkpoints_and_waits_for_the_exclusive_lease() -> No
         assert (await node.request("create", body=make_spec()))[0] == 409
         assert (await node.request("share"))[0] == 204
         await expect_rejection("ALREADY_CLAIMED", bob.take())
+        await ada.exchange()
+        grants = (await bob.exchange(take=3)).grants
+        assert {grant.path: grant.checkpoint for grant in grants} == {"a/1": FAILED, "a/3": Checkpoint()}
         assert await ada.take() == []
-        assert [grant.path for grant in (await ada.finish(take=1)).grants] == ["a/3"]
-        assert [(grant.path, grant.checkpoint) for grant in (await bob.exchange(take=2)).grants] == [("a/1", FAILED)]
 
         status, info = await node.request("create", body=make_spec(is_shared=False))
         assert (status, info["shared"]) == (200, True)
