@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import msgspec
 
-from durable_streams_cluster.common.errors import Unavailable, UnknownFormat
+from durable_streams_cluster.common.errors import UnknownFormat, UpgradeIncomplete
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.resources.backpressure import ResponseBudget
@@ -133,9 +133,8 @@ class ServerLink(Endpoint[ClientMessage]):
         if any(has_tag(message_type, tag) for message_type in (Hello, Credit, Cancel)):
             return False
         if has_tag(Write, tag):
-            self.send_urgent(
-                encode(WriteReply(request_id, *encode_result(Unavailable(f"{error}; nothing was stored"))))
-            )
+            refusal = UpgradeIncomplete(f"{error}; nothing was stored")
+            self.send_urgent(encode(WriteReply(request_id, *encode_result(refusal))))
         else:
             self.send_urgent(encode_reply(request_id, error))
         return True
