@@ -133,15 +133,22 @@ class Scenario:
             await workload.resume()
 
     async def _observe(self, probe: str) -> Response:
-        """Return a response without the only parts that may differ: a listing's shard numbers, and so its length."""
+        """Return a response without the only parts that may differ, and so its length.
+
+        These are a listing's shard numbers, and a subscription's longest wait, which a node counts from its start.
+        """
         response = await self._client.send(probe, expect=(200, 307, 400, 404, 410))
-        if not probe.startswith("GET ?"):
+        if probe.startswith("GET ?"):
+            body = response.json()
+            for row in body["streams"]:
+                assert row.pop("shard", 0) == self._deployment.slots.shard_of(row["path"])
+        elif b'"longest_wait_ms"' in response.body:
+            body = response.json()
+            del body["longest_wait_ms"]
+        else:
             return response
-        listing = response.json()
-        for row in listing["streams"]:
-            assert row.pop("shard", 0) == self._deployment.slots.shard_of(row["path"])
         del response.headers["content-length"]
-        return response._replace(body=json.dumps(listing).encode())
+        return response._replace(body=json.dumps(body).encode())
 
     def _stored_data(self) -> set[Pair]:
         pairs = (pair for pairs in self._deployment.snapshots() for pair in pairs)
