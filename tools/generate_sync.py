@@ -83,15 +83,20 @@ ASYNC_ONLY = {
 """The members that the blocking API omits."""
 
 THREAD_SAFE = {
-    "Client": "stream subscription worker",
+    "Client": "job_queue stream subscription worker",
+    "JobQueue": "log",
     "Stream": "__repr__ consume",
     "StreamDB": "__getitem__",
+    "Submission": "__repr__ log",
     "Subscription": "__repr__ worker",
 }
 """The methods that run on the caller's thread, and so also work after the client is closed."""
 
 CONSTRUCTORS = {"Client": ("LoopThread()", "client.Client"), "StreamDB": ("stream.loop", "db.StreamDB")}
 """For each class that users construct, the expressions for its loop and its asyncio class."""
+
+CLASS_ATTRIBUTES = {"JobQueue": "    _attempt_class = Attempt"}
+"""The generated classes that a base class needs, but cannot import."""
 
 WRAPPER_BASES = (_blocking.Wrapper, _blocking.ForkSafeWrapper)
 
@@ -288,7 +293,10 @@ def render_class(cls: type, base: type) -> str:
     type_parameters = "[T]" if getattr(base, "__parameters__", ()) else ""
     header = f"class {cls.__name__}{type_parameters}(_blocking.{base.__name__}{type_parameters}):"
     docstring = base_source.docstring(base_source.body[0])
-    return "\n\n".join([header, docstring, *render_attributes(source), *render_methods(source, base_source)])
+    attributes = CLASS_ATTRIBUTES.get(cls.__name__, "")
+    return "\n\n".join(
+        [header, docstring, attributes, *render_attributes(source), *render_methods(source, base_source)]
+    )
 
 
 def render_imports(code: str, modules: list[ModuleType]) -> Iterator[str]:

@@ -15,6 +15,7 @@ enforces this.
 - ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
 - ``streams``: stream handles, producers, writer leases, job attempts and consumers.
 - ``subscriptions``: subscription handles, workers and webhook verification.
+- ``jobs``: job queues.
 - ``client``: the asyncio ``Client``.
 - ``_blocking``, ``sync``: the hand-written and the generated part of the blocking API.
 - ``admin``, ``ai``, ``integrations``, ``state``, ``testing``, ``yjs``: optional APIs, independent of each other.
@@ -78,6 +79,7 @@ from durable_streams_client.errors import (
     WebhookVerificationError,
     WorkLostError,
 )
+from durable_streams_client.jobs.queue import JobQueue, Submission
 from durable_streams_client.paths import tenant_prefix
 from durable_streams_client.streams.attempt import Attempt
 from durable_streams_client.streams.consumer import Consumer, FileOffsetStore, OffsetStore
@@ -142,6 +144,7 @@ __all__ = [
     "InvalidRowError",
     "JobEndedError",
     "JobInfo",
+    "JobQueue",
     "JobState",
     "LeaseExpiredError",
     "LeaseNotHeldError",
@@ -190,6 +193,7 @@ __all__ = [
     "StreamFailed",
     "StreamFullError",
     "StreamNotFoundError",
+    "Submission",
     "Subscription",
     "SubscriptionDetails",
     "SubscriptionError",

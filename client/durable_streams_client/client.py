@@ -9,6 +9,7 @@ from functools import partial
 from typing import Self
 
 from durable_streams_client._internal import encoding
+from durable_streams_client.jobs.queue import JobQueue
 from durable_streams_client.streams.iterators import ShieldedIterator, shield_items
 from durable_streams_client.streams.listing import LIST_PAGE_SIZE, NewestFollower, iterate_listing
 from durable_streams_client.streams.positions import parse_positions
@@ -137,6 +138,22 @@ class Client:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         return await self.session.transport.subscriptions.list_all(self.session.timeout(timeout_s))
+
+    def job_queue(self, name: str, *, retention_s: float | None = None) -> JobQueue:
+        """Create a handle to a job queue. This sends no request, and the queue is created on first use.
+
+        Args:
+            name: The queue's name, which is one path segment.
+            retention_s: The number of seconds after its end at which a job expires, unless it is kept. Pass the same
+                value in workers and backends. With None, its log remains, and so does the payload of a failed job.
+
+        Returns:
+            The handle.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        return JobQueue(self.session, name, retention_s)
 
     def worker(
         self,

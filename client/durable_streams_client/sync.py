@@ -42,6 +42,8 @@ from durable_streams_client.types import (
     AsgiApp,
     CreateResult,
     HeadResult,
+    JobInfo,
+    JobStatus,
     ListedStream,
     Metadata,
     Offset,
@@ -61,8 +63,10 @@ __all__ = [
     "Client",
     "Consumer",
     "DurableStreamError",
+    "JobQueue",
     "Producer",
     "Stream",
+    "Submission",
     "Subscription",
     "Worker",
 ]
@@ -155,6 +159,22 @@ class Client(_blocking.Client):
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
         return self.loop.run(self.inner.subscriptions(timeout_s=timeout_s))
+
+    def job_queue(self, name: str, *, retention_s: float | None = None) -> JobQueue:
+        """Create a handle to a job queue. This sends no request, and the queue is created on first use.
+
+        Args:
+            name: The queue's name, which is one path segment.
+            retention_s: The number of seconds after its end at which a job expires, unless it is kept. Pass the same
+                value in workers and backends. With None, its log remains, and so does the payload of a failed job.
+
+        Returns:
+            The handle.
+
+        Raises:
+            ValueError: An argument is invalid.
+        """
+        return JobQueue(self.loop, self.inner.job_queue(name, retention_s=retention_s))
 
     def worker(
         self,
@@ -1238,6 +1258,11 @@ class Attempt(_blocking.Attempt):
         """The number of this attempt, which exceeds all earlier ones. It is 0 until the block is entered."""
         return self.inner.number
 
+    @property
+    def path(self) -> str:
+        """The path of the job's stream."""
+        return self.inner.path
+
     def append(self, message: Any) -> None:
         """Add a message to the output. Waits for buffer space, but not for the commit.
 
@@ -1661,3 +1686,160 @@ class Worker(_blocking.Worker):
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.loop.run_cleanup(self.inner.__aexit__(exc_type, exc, traceback))
+
+
+class Submission(_blocking.Submission):
+    """The result of ``JobQueue.submit``."""
+
+    @property
+    def status(self) -> JobStatus:
+        """The job's status at the time of the call."""
+        return self.inner.status
+
+    @property
+    def existed(self) -> bool:
+        """Whether the job had already been submitted or cancelled."""
+        return self.inner.existed
+
+    @property
+    def log(self) -> Stream:
+        """The job's log."""
+        return Stream(self.loop, self.inner.log)
+
+    def __repr__(self) -> str:
+        return self.inner.__repr__()
+
+
+class JobQueue(_blocking.JobQueue):
+    """A blocking handle to a queue of jobs, which any number of workers run. Created by ``Client.job_queue``.
+
+    A job runs at least once. It fails exactly when its request is dead-lettered. After a stop, a lost lease or another
+    job's crash, it is ``interrupted``, and runs again.
+
+    The queue ``NAME`` uses the subscription ``NAME`` and the streams under ``NAME/``. A tenant or an ID is one path
+    segment of up to 200 bytes. Each method raises ``ValueError`` for any other.
+    """
+
+    _attempt_class = Attempt
+
+    def log(self, tenant: str, job_id: str) -> Stream:
+        """Create a handle to a job's log. This sends no request, and the job need not exist.
+
+        Args:
+            tenant: The job's tenant.
+            job_id: The job's ID.
+
+        Returns:
+            The stream ``NAME/logs/TENANT/ID``. If you create it, the job is ``pending`` before it is submitted.
+        """
+        return Stream(self.loop, self.inner.log(tenant, job_id))
+
+    def submit(self, tenant: str, job_id: str, payload: Any) -> Submission:
+        """Add a job. While its log exists, a repeated call with the same payload succeeds, and changes nothing.
+
+        Args:
+            tenant: The name of a user or an organization. Tenants get equal shares of the workers' slots.
+            job_id: An ID that is unique within the tenant.
+            payload: A JSON-serializable value.
+
+        Returns:
+            The job's log and status, and whether it existed.
+
+        Raises:
+            StreamExistsError: The job exists with another payload.
+            TypeError, ValueError: ``payload`` has no JSON form.
+            TooLargeError, InvalidJsonError: ``payload`` exceeds a limit of the server.
+            UnavailableError, OutcomeUnknownError: An outage has outlasted the client's timeout. Repeat the call.
+        """
+        return Submission(self.loop, self.loop.run(self.inner.submit(tenant, job_id, payload)))
+
+    def resubmit(self, tenant: str, job_id: str, new_id: str) -> Submission:
+        """Submit the payload of a failed job again, as a new job.
+
+        Args:
+            tenant: The tenant of both jobs.
+            job_id: The ID of the failed job.
+            new_id: The ID of the new job.
+
+        Returns:
+            The result of ``submit``.
+
+        Raises:
+            StreamNotFoundError: The job does not exist, or has expired.
+            ValueError: The job has not failed, or the IDs are equal.
+        """
+        return Submission(self.loop, self.loop.run(self.inner.resubmit(tenant, job_id, new_id)))
+
+    def cancel(self, tenant: str, job_id: str) -> JobInfo | None:
+        """Stop a job, or keep it from starting. A job that has ended keeps its status.
+
+        Args:
+            tenant: The job's tenant.
+            job_id: The job's ID.
+
+        Returns:
+            The job's final status, or None if it does not exist.
+
+        Raises:
+            UnavailableError, OutcomeUnknownError: An outage has outlasted the client's timeout. Repeat the call.
+        """
+        return self.loop.run(self.inner.cancel(tenant, job_id))
+
+    def keep(self, tenant: str, job_id: str) -> None:
+        """Exempt a job from the retention time, before or after its end.
+
+        Args:
+            tenant: The job's tenant.
+            job_id: The job's ID.
+
+        Raises:
+            StreamNotFoundError: The job does not exist, or has expired.
+            UnavailableError, OutcomeUnknownError: An outage has outlasted the client's timeout. Repeat the call.
+        """
+        self.loop.run(self.inner.keep(tenant, job_id))
+
+    def run(
+        self,
+        handler: Callable[[Any, Attempt], object],
+        *,
+        concurrency: int = 10,
+        max_attempts: int = 5,
+        retry_delay_s: float = 1.0,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Run jobs until ``drain`` is called. The worker outlasts any outage of the cluster.
+
+        The handler is cancelled if its job is cancelled, the worker stops or a lease is lost. In the blocking API, each
+        call has its own thread, which cannot be cancelled. The methods of its attempt then raise an error instead.
+
+        Args:
+            handler: A function of the payload and the running attempt. The job is completed when it returns. After an
+                exception, it is retried from its start. In the asyncio API, a plain function blocks the event loop.
+            concurrency: The maximum number of jobs to run at once.
+            max_attempts: The number of failed attempts after which a job fails.
+            retry_delay_s: The backoff after the first failure, in seconds. It doubles with each failure.
+            timeout_s: The number of seconds after which an attempt is cancelled and fails. None sets no limit.
+
+        Raises:
+            TypeError: The handler is a generator, or does not take two arguments.
+            ValueError: A number is not positive.
+            RuntimeError: This handle is already running.
+        """
+        self._run(
+            handler,
+            concurrency=concurrency,
+            max_attempts=max_attempts,
+            retry_delay_s=retry_delay_s,
+            timeout_s=timeout_s,
+        )
+
+    def drain(self, timeout_s: float) -> None:
+        """Start no further job, and make ``run`` return once the running ones have ended.
+
+        A handler must not await this method. In the blocking API, it does not wait, so a signal handler may call it.
+
+        Args:
+            timeout_s: The number of seconds after which the remaining jobs are interrupted. That counts no failure,
+                and they go first in the next worker.
+        """
+        self._drain(timeout_s)

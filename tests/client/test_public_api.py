@@ -83,7 +83,7 @@ def test_public_function_is_typed_and_documented(function: Callable[..., Any]) -
                 assert unit in arguments[parameter.name]
     if inspect.signature(function).return_annotation is not None:
         assert re.search(r"^(Returns|Yields):$", docstring, re.MULTILINE)
-    if "timeout_s" in arguments and function.__qualname__ not in ("Admin.__init__", "Worker.drain"):
+    if "timeout_s" in arguments and function.__qualname__ not in ("Admin.__init__", "JobQueue.drain", "Worker.drain"):
         assert docstring_section(function, "Raises"), "a request must document its errors"
 
 

@@ -5,10 +5,12 @@ for each public method of the wrapped asyncio class. That method calls ``_NAME``
 otherwise runs the asyncio method on the loop. A special method that a base class defines is not generated.
 """
 
+import asyncio
 import contextlib
+import inspect
 import signal
 import sys
-from collections.abc import AsyncIterable, Awaitable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from os import PathLike
@@ -19,11 +21,16 @@ from durable_streams_client._blocking.exit_flush import has_ended_by_ctrl_c
 from durable_streams_client._blocking.loop_thread import Handoff, LoopThread
 from durable_streams_client._blocking.record_queue import BlockingRecordFuture, Record, RecordQueue
 from durable_streams_client._internal.encoding import encode_record
+from durable_streams_client._internal.threads import call_in_thread
 from durable_streams_client.errors import ClientClosedError, DurableStreamError
+from durable_streams_client.jobs import queue as job_queue
 from durable_streams_client.processes.group import ProcessGroup
 from durable_streams_client.streams import attempt, consumer, producer, stream
 from durable_streams_client.subscriptions import attempts, claim, subscription, worker
+from durable_streams_client.subscriptions.handlers import InvalidHandlerError, check_handler, refuse_generator
 from durable_streams_client.types import AppendResult, Page
+
+_ASYNC_HANDLER = "the blocking API cannot await a handler; use the asyncio API, or call attempt.run(coroutine)"
 
 
 class Wrapper[T]:
@@ -265,3 +272,66 @@ class Worker(Wrapper[worker.Worker]):
 
     def __iter__(self) -> Iterator[attempts.WorkItem]:
         return self.loop.iterate(self.inner)
+
+
+class Submission(ForkSafeWrapper[job_queue.Submission]):
+    """The result of ``JobQueue.submit``."""
+
+
+class JobQueue(ForkSafeWrapper[job_queue.JobQueue]):
+    """A blocking handle to a queue of jobs, which any number of workers run. Created by ``Client.job_queue``.
+
+    A job runs at least once. It fails exactly when its request is dead-lettered. After a stop, a lost lease or another
+    job's crash, it is ``interrupted``, and runs again.
+
+    The queue ``NAME`` uses the subscription ``NAME`` and the streams under ``NAME/``. A tenant or an ID is one path
+    segment of up to 200 bytes. Each method raises ``ValueError`` for any other.
+    """
+
+    _attempt_class: type[Attempt]
+
+    def _run(
+        self,
+        handler: Callable[[Any, Any], object],
+        *,
+        concurrency: int,
+        max_attempts: int,
+        retry_delay_s: float,
+        timeout_s: float | None,
+    ) -> None:
+        check_handler(handler, 2)
+        if inspect.iscoroutinefunction(handler):
+            raise InvalidHandlerError(_ASYNC_HANDLER)
+        running = self.loop.submit(
+            self.inner.run(
+                partial(self._call_in_thread, handler),
+                concurrency=concurrency,
+                max_attempts=max_attempts,
+                retry_delay_s=retry_delay_s,
+                timeout_s=timeout_s,
+            )
+        )
+        try:
+            running.result()
+        finally:
+            if not running.done():  # The caller was interrupted. Return the jobs before it closes the client.
+                self.loop.run(self.inner.drain(0))
+
+    async def _call_in_thread(
+        self, handler: Callable[[Any, Any], object], payload: Any, inner: attempt.Attempt
+    ) -> None:
+        def call() -> object:
+            try:
+                return handler(payload, self._attempt_class(self.loop, inner))
+            except (SystemExit, KeyboardInterrupt, StopIteration) as error:  # These would stop or hang the event loop.
+                raise RuntimeError(f"the handler raised {error!r}") from error
+
+        result = await asyncio.wrap_future(call_in_thread(call))
+        if inspect.iscoroutine(result):
+            result.close()
+            raise InvalidHandlerError(_ASYNC_HANDLER)
+        refuse_generator(result)
+
+    def _drain(self, timeout_s: float) -> None:
+        self.inner._is_draining = True  # This suffices if the loop has not started.
+        self.loop.submit_if_running(self.inner.drain(timeout_s))

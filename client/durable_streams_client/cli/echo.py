@@ -96,6 +96,13 @@ class Echo:
         )
 
 
+def find_outputs() -> list[int]:
+    """Return the descriptors of standard output and standard error, or only the first if they are the same file."""
+    stdout = sys.stdout.fileno()
+    stderr = sys.stderr.fileno()
+    return [stdout] if os.path.sameopenfile(stdout, stderr) else [stdout, stderr]
+
+
 def print_notice(line: str) -> None:
     """Write a line to standard error, if that is possible. A failure must not replace the exit status."""
     with contextlib.suppress(OSError):

@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import contextlib
-import os
 import shlex
 import signal
 import subprocess
@@ -12,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from durable_streams_client.cli import argtypes, common
-from durable_streams_client.cli.echo import Echo, print_notice
+from durable_streams_client.cli.echo import Echo, find_outputs, print_notice
 from durable_streams_client.cli.inheritance import choose_input, list_inherited_descriptors
 from durable_streams_client.cli.output import printable, write_bytes
 from durable_streams_client.cli.parser import CommandParser
@@ -180,7 +179,7 @@ async def _prepare_stream(stream: Stream, options: argparse.Namespace) -> None:
 async def _run_and_print(attempt: Attempt, options: argparse.Namespace) -> int:
     """Run the command and print its output. Return the exit code if the job has completed."""
     with contextlib.ExitStack() as cleanup:
-        echoes = [cleanup.enter_context(contextlib.closing(Echo(descriptor))) for descriptor in _find_outputs()]
+        echoes = [cleanup.enter_context(contextlib.closing(Echo(descriptor))) for descriptor in find_outputs()]
         try:
             await _run_attempt(attempt, options, echoes)
         except DurableStreamError:  # The output of the command's cleanup may still be buffered.
@@ -249,13 +248,6 @@ async def _run_command(attempt: Attempt, options: argparse.Namespace, echoes: Se
             with contextlib.suppress(subprocess.CalledProcessError):
                 work.result()
         return relay.stop_signal
-
-
-def _find_outputs() -> list[int]:
-    """Return the descriptors of standard output and standard error, or only the first if they are the same file."""
-    stdout = sys.stdout.fileno()
-    stderr = sys.stderr.fileno()
-    return [stdout] if os.path.sameopenfile(stdout, stderr) else [stdout, stderr]
 
 
 def _report(text: str, code: int) -> int:

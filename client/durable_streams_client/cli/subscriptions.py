@@ -1,27 +1,16 @@
-"""``durable-streams sub``: manage subscriptions and run workers."""
+"""``durable-streams sub``: manage subscriptions. ``work`` has the command that runs a worker."""
 
 import argparse
-import asyncio
-import contextlib
 import dataclasses
 import json
-import os
-import shutil
-import signal
-import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from durable_streams_client.cli import argtypes, common
+from durable_streams_client.cli import argtypes, common, work
 from durable_streams_client.cli.output import format_table_lines, print_lines, printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.signals import SignalRelay
-from durable_streams_client.cli.stream_output import format_page_text
 from durable_streams_client.client import Client
-from durable_streams_client.processes.runner import ProcessRunner
-from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
-from durable_streams_client.subscriptions.worker import Worker
-from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.types import (
     MAX_LISTED_STREAMS,
     Backlog,
@@ -29,7 +18,6 @@ from durable_streams_client.types import (
     SubscriptionDetails,
     SubscriptionInfo,
 )
-from durable_streams_common.signals import termination_signals
 
 _DESCRIPTION = """\
 Manage subscriptions. A subscription tracks the processed offset of many streams. When there is new data, it wakes a
@@ -46,21 +34,6 @@ examples:
 
 {common.EXIT_CODES}
 """
-_WORK = """\
-Run COMMAND for each message, with the message on its standard input. Exit code 0 acknowledges the message. If COMMAND
-fails, the message is retried with backoff, and finally moved to the stream PATH.dead-letters/ID. Without COMMAND, print
-the new data.
-
-The environment of COMMAND has DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTION, DURABLE_STREAMS_GENERATION,
-DURABLE_STREAMS_ATTEMPT and DURABLE_STREAMS_MAX_ATTEMPTS. Attempts count from 1, and can exceed the maximum after a
-crash.
-
-SIGINT and SIGHUP are forwarded to the processes of COMMAND at once, and SIGTERM after --drain. They also get SIGTERM if
-the lease is lost, if the attempt times out, or if they outlive COMMAND by 2 seconds. SIGKILL follows after --grace, at
-a second Ctrl-C, or at once if the worker is killed. On Linux, Ctrl-Z suspends them. COMMAND has no controlling
-terminal. On macOS, only the process group of COMMAND is signalled, and background processes can outlive it until the
-worker stops. On Windows, the worker ends only COMMAND itself.
-"""
 
 
 def register(root: CommandParser) -> None:
@@ -73,7 +46,7 @@ def _configure(parser: CommandParser) -> None:
 
     def add_action(name: str, summary: str, command: common.ClientCommand) -> CommandParser:
         child = parser.add_command(name, summary)
-        child.define(partial(_handle, command), _WORK if name == "work" else f"{summary.capitalize()}.")
+        child.define(partial(_handle, command), work.DESCRIPTION if name == "work" else f"{summary.capitalize()}.")
         if name != "list":
             child.add_argument("id", metavar="ID", nargs="?" if name == "work" else None, help="the subscription's ID")
         common.add_connection_options(child)
@@ -113,19 +86,7 @@ def _configure(parser: CommandParser) -> None:
     replay = add_action("replay", "append a stream's dead letters to it again", _replay)
     for child in (skip, replay):
         child.add_argument("path", metavar="PATH", type=argtypes.stream_path, help="the stream's path")
-    work = add_action("work", "run a worker", _work)
-    work.usage = "durable-streams sub work [OPTIONS] ID [-- COMMAND ...]"
-    work.add_argument("--wake-stream", metavar="PATH", help="serve all subscriptions that use this wake stream")
-    work.add_argument("--idle", metavar="TIME", type=argtypes.seconds, help="exit after this long without work")
-    retry = RetryPolicy()
-    for flag, metavar, parse, default, summary in (
-        ("--max-attempts", "N", argtypes.positive_int, retry.max_attempts, "attempts per message (default 5)"),
-        ("--retry-delay", "TIME", argtypes.seconds, retry.delay_s, "first backoff, which then doubles (default 1s)"),
-        ("--attempt-timeout", "TIME", argtypes.seconds, retry.timeout_s, "time limit of COMMAND (default 10m)"),
-        ("--drain", "TIME", argtypes.seconds_or_zero, 0.0, "how long COMMAND may continue after SIGTERM (default 0)"),
-        ("--grace", "TIME", argtypes.seconds, 10.0, "how long a stopped COMMAND may clean up (default 10s)"),
-    ):
-        work.add_argument(flag, metavar=metavar, type=parse, default=default, help=summary)
+    work.add_options(add_action("work", "run a worker", work.run))
 
 
 def _handle(command: common.ClientCommand, parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
@@ -133,7 +94,7 @@ def _handle(command: common.ClientCommand, parser: CommandParser, argv: list[str
     options = parser.parse_args(arguments)
     common.resolve_connection(parser, options, environ)
     options.command = work_command
-    if options.command and command is not _work:
+    if options.command and command is not work.run:
         parser.error("-- COMMAND is valid only with durable-streams sub work")
     options.relay = SignalRelay()
     code = common.run(command, options)
@@ -197,102 +158,6 @@ async def _skip(client: Client, options: argparse.Namespace) -> int:
 
 async def _replay(client: Client, options: argparse.Namespace) -> int:
     return _print(f"replayed messages: {await client.subscription(options.id).replay(options.path)}")
-
-
-async def _work(client: Client, options: argparse.Namespace) -> int:
-    if (options.id is None) == (options.wake_stream is None):
-        raise ValueError("specify either a subscription ID or --wake-stream, but not both")
-    if options.command:
-        program = shutil.which(options.command[0])
-        if program is None:  # A typo must not dead-letter every message.
-            raise ValueError(f"cannot run {options.command[0]!r}: it does not exist or is not executable")
-        if sys.platform == "win32":  # Windows starts a script such as npm.cmd only by its full name.
-            options.command[0] = program
-    runner = ProcessRunner(options.grace)
-    retry = RetryPolicy(
-        max_attempts=options.max_attempts, delay_s=options.retry_delay, timeout_s=options.attempt_timeout
-    )
-    worker = client.worker(options.wake_stream or "", subscription=options.id or "", retry=retry, idle_s=options.idle)
-    run = partial(_run_worker, worker, retry, options.command, runner)
-    if sys.platform == "win32":  # Windows has only Ctrl-C, which asyncio handles.
-        return await run()
-    task = asyncio.current_task()
-    assert task is not None
-    is_stopping = False
-    drain: asyncio.Task[None] | None = None
-    drain_until_s = 0.0
-
-    # Stop the command and release its work item. Otherwise the command would keep running while another worker
-    # processes the same item.
-    def stop(number: int) -> None:
-        nonlocal is_stopping, drain, drain_until_s
-        if not is_stopping:  # A second cancellation would interrupt the cleanup.
-            is_stopping = True
-            runner.stop_signal = number
-            if number == signal.SIGTERM and options.drain:
-                drain = asyncio.create_task(worker.drain(options.drain))
-                drain_until_s = loop_time() + options.drain
-            else:
-                task.cancel()
-
-    def send_signal(number: int) -> None:
-        if number == signal.SIGKILL and loop_time() < drain_until_s:
-            runner.stop_signal = number  # Interrupt the attempt first, so that the kill counts as no failure.
-            task.cancel()
-        else:
-            runner.send_signal(number)
-
-    with contextlib.ExitStack() as cleanup:
-        if options.command:
-            cleanup.enter_context(options.relay.catch(stop, send_signal))
-        else:  # Printing can block the event loop, so Ctrl-C and Ctrl-Z must not depend on it.
-            for signum in termination_signals():
-                asyncio.get_running_loop().add_signal_handler(signum, stop, signum)
-        try:
-            return await run()
-        except asyncio.CancelledError:
-            if not is_stopping:  # asyncio has handled Ctrl-C.
-                raise
-            return common.EXIT_INTERRUPTED
-
-
-async def _run_worker(worker: Worker, retry: RetryPolicy, command: Sequence[str], runner: ProcessRunner) -> int:
-    # A closed standard output is not the message's fault, so the worker is closed before it sees the error.
-    async with worker, contextlib.aclosing(worker):
-        if command:
-            with contextlib.closing(runner):
-                await worker.run(partial(_run_command, runner, command, retry), concurrency=1)
-        else:
-            async for work in worker:
-                sys.stdout.buffer.write(format_page_text(work.page))
-                sys.stdout.buffer.flush()
-    return common.EXIT_OK
-
-
-async def _run_command(runner: ProcessRunner, command: Sequence[str], retry: RetryPolicy, work: WorkItem) -> None:
-    variables = {
-        "PATH": work.path,
-        "SUBSCRIPTION": work.subscription,
-        "GENERATION": str(work.generation),
-        "ATTEMPT": str(work.attempt),
-        "MAX_ATTEMPTS": str(retry.max_attempts),
-    }
-    environ = os.environ | {f"DURABLE_STREAMS_{name}": value for name, value in variables.items()}
-    run = _run_on_windows if sys.platform == "win32" else runner.run
-    if status := await run(command, environ, format_page_text(work.page)):
-        raise ChildProcessError(f"{command[0]} exited with code {status}")
-
-
-async def _run_on_windows(command: Sequence[str], environ: Mapping[str, str], data: bytes) -> int:
-    """Run a command without a guard, which needs POSIX sessions."""
-    process = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.PIPE, env=environ)
-    try:
-        await process.communicate(data)
-    finally:
-        if process.returncode is None:
-            process.kill()
-        status = await process.wait()
-    return status
 
 
 def _print_subscription(info: SubscriptionDetails, options: argparse.Namespace) -> int:

@@ -99,6 +99,8 @@ class Attempt:
         self._retry_on = retry_on
         self.number: int = 0
         """The number of this attempt, which exceeds all earlier ones. It is 0 until the block is entered."""
+        self.path: str = stream.path
+        """The path of the job's stream."""
         self._producer: Producer | None = None
         self._stream_id: str | None = None
         self._stream_lease: LeaseKeeper | None = None

@@ -12,12 +12,16 @@ import re
 from dataclasses import replace
 
 from durable_streams_client._internal.encoding import encode, split_messages
-from durable_streams_client.errors import RetentionGoneError, StreamExistsError, TooLargeError
+from durable_streams_client.errors import RetentionGoneError, StreamClosedError, StreamExistsError, TooLargeError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import DEAD_LETTER_INFIX, START, AppendRequest, Checkpoint, Page, ProducerBatch
 
 JSON = "application/json"
+_CLOSED = (
+    "cannot replay the dead letters of {path!r}: the stream is closed. For a job of a job queue, submit it again with "
+    "JobQueue.resubmit(tenant, job_id, new_id). Otherwise, append the letters' data to another stream"
+)
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +35,11 @@ def split_append(page: Page) -> tuple[bytes, ...]:
     return ((b"," if page.is_json else b"").join(page.bodies),)
 
 
+def find_error_type(checkpoint: Checkpoint) -> str:
+    """Return the type of the last error. Tenants must not see an exception's text, which may contain secrets."""
+    return re.split("[:;]", checkpoint.error)[0]
+
+
 async def write(session: Session, subscription: str, path: str, message: Page, checkpoint: Checkpoint) -> None:
     """Append a message to its dead-letter stream, unless it is already there.
 
@@ -39,8 +48,7 @@ async def write(session: Session, subscription: str, path: str, message: Page, c
     """
     await Stream(session, path).head()
     letter_id = f"{message.next_offset}:{checkpoint.processed}:{checkpoint.checksum}"
-    # Tenants can read their dead letters, and an exception's text may contain secrets. Keep only its type.
-    letter = {"id": letter_id, "attempts": checkpoint.failures, "error": re.split("[:;]", checkpoint.error)[0]}
+    letter = {"id": letter_id, "attempts": checkpoint.failures, "error": find_error_type(checkpoint)}
     try:
         data = {"data": message.data.decode()}
     except UnicodeDecodeError:
@@ -66,7 +74,10 @@ async def replay(session: Session, subscription: str, path: str) -> int:
         page = await letters.read(offset, limit=1)
         for letter in page.json():
             if data := await _load_message(letter, letters, source):
-                count += await _append_once(session, source, data, f"{letter['id']}/{subscription}")
+                try:
+                    count += await _append_once(session, source, data, f"{letter['id']}/{subscription}")
+                except StreamClosedError as error:
+                    raise StreamClosedError(_CLOSED.format(path=path), error.offset) from None
         offset = page.next_offset
         await letters.replace_metadata(head.metadata | {"replayed_offset": offset})
     return count

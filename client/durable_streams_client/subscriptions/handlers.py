@@ -37,11 +37,16 @@ def check_handler(handler: Callable[..., object], argument_count: int = 1) -> No
         pass  # Some built-in functions have no signature.
 
 
+def refuse_generator(result: object) -> None:
+    """Raise TypeError if a handler has returned a generator."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise InvalidHandlerError(_GENERATOR)
+
+
 async def invoke(handler: Callable[..., object], *arguments: object) -> None:
     """Call a function, and await its result if that is possible."""
     result = handler(*arguments)
-    if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise InvalidHandlerError(_GENERATOR)
+    refuse_generator(result)
     if inspect.isawaitable(result):
         result = await result
     while inspect.iscoroutine(result):  # An async wrapper has omitted its `await`.

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -18,7 +17,6 @@ from durable_streams_client.types import Backlog, SubscriptionInfo
 from durable_streams_cluster.config.environment import CLIENT_ENV
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
-from tests.support import doc_blocks
 from tests.support.server_process import LOOPBACK, Server
 
 pytestmark = pytest.mark.integration
@@ -81,19 +79,6 @@ def test_command_gets_its_attempt_in_variables_that_configure_nothing(run: Run) 
     added = {key for key, _ in variables} - set(os.environ)
     settings = Config.settings() | GatewayConfig.settings()
     assert added.isdisjoint([*CLIENT_ENV, *(setting.env for setting in settings.values())])
-
-
-@pytest.mark.parametrize(("attempt", "is_retryable"), [(9, True), (10, False), (11, False)])
-def test_documented_script_is_retryable_only_below_the_maximum(
-    attempt: int, is_retryable: bool, tmp_path: Path
-) -> None:
-    program = tmp_path / "durable-streams"
-    program.write_text('#!/bin/sh\necho "$@"\n')
-    program.chmod(0o755)
-    environ = {"PATH": str(tmp_path), "DURABLE_STREAMS_ATTEMPT": str(attempt), "DURABLE_STREAMS_MAX_ATTEMPTS": "10"}
-    script = doc_blocks.read_file("docs/guides/job-queues.md", "run-job")
-    arguments = subprocess.check_output(["/bin/sh", "-c", script], env=environ, text=True).split()
-    assert (arguments[0], "--retryable" in arguments) == ("run", is_retryable)
 
 
 @pytest.mark.parametrize("signal_name", ["TERM", "HUP"])

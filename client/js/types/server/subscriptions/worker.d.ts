@@ -22,7 +22,7 @@ export type SubscriptionOptions = {
     wakeStream?: string;
     /**
      * Let several workers hold different streams at once. Each stream stays in order, in one
-     * worker at a time. False also confirms a shared subscription. For an existing one, use `shareSubscription`.
+     * worker at a time. A repeated create may omit it. For an existing one, use `shareSubscription`.
      */
     shared?: boolean;
     /**
@@ -43,7 +43,7 @@ export type SubscriptionOptions = {
  * @property {string} [webhook] The URL to notify of new data. Without it, `runWorker` claims the work.
  * @property {string} [wakeStream] The stream that notifies workers. The default is `wakes/ID`.
  * @property {boolean} [shared] Let several workers hold different streams at once. Each stream stays in order, in one
- *   worker at a time. False also confirms a shared subscription. For an existing one, use `shareSubscription`.
+ *   worker at a time. A repeated create may omit it. For an existing one, use `shareSubscription`.
  * @property {number} [leaseMs] How long a lease lasts without a heartbeat. The default is 30 seconds.
  */
 /**
