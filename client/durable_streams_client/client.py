@@ -163,6 +163,7 @@ class Client:
         name: str = "",
         retry: RetryPolicy | None = None,
         idle_s: float | None = None,
+        batch_size: int = 1,
     ) -> Worker:
         """Create a worker that processes the pending data of one or more subscriptions.
 
@@ -172,6 +173,8 @@ class Client:
             name: The display name of the lease holder. Defaults to a unique name.
             retry: How to retry a failing message. Defaults to ``RetryPolicy()``.
             idle_s: Stop after this many seconds without work. None waits indefinitely.
+            batch_size: The maximum number of messages in a work item, up to 10,000. A crash repeats the whole batch.
+                More than 1 needs feature level 3.
 
         Returns:
             The worker. Enter it as a context manager, then iterate over it.
@@ -188,6 +191,7 @@ class Client:
             name=name,
             retry=retry,
             idle_s=idle_s,
+            batch_size=batch_size,
         )
 
     def list(

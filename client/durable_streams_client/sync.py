@@ -184,6 +184,7 @@ class Client(_blocking.Client):
         name: str = "",
         retry: RetryPolicy | None = None,
         idle_s: float | None = None,
+        batch_size: int = 1,
     ) -> Worker:
         """Create a worker that processes the pending data of one or more subscriptions.
 
@@ -193,6 +194,8 @@ class Client(_blocking.Client):
             name: The display name of the lease holder. Defaults to a unique name.
             retry: How to retry a failing message. Defaults to ``RetryPolicy()``.
             idle_s: Stop after this many seconds without work. None waits indefinitely.
+            batch_size: The maximum number of messages in a work item, up to 10,000. A crash repeats the whole batch.
+                More than 1 needs feature level 3.
 
         Returns:
             The worker. Enter it as a context manager, then iterate over it.
@@ -201,7 +204,10 @@ class Client(_blocking.Client):
             ValueError: Both ``wake_stream`` and ``subscription`` are empty.
         """
         return Worker(
-            self.loop, self.inner.worker(wake_stream, subscription=subscription, name=name, retry=retry, idle_s=idle_s)
+            self.loop,
+            self.inner.worker(
+                wake_stream, subscription=subscription, name=name, retry=retry, idle_s=idle_s, batch_size=batch_size
+            ),
         )
 
     def list(
@@ -1560,18 +1566,22 @@ class Subscription(_blocking.Subscription):
             self.loop, self.loop.run(self.inner.claim(worker, idempotency_key=idempotency_key, timeout_s=timeout_s))
         )
 
-    def worker(self, name: str = "", *, retry: RetryPolicy | None = None, idle_s: float | None = None) -> Worker:
+    def worker(
+        self, name: str = "", *, retry: RetryPolicy | None = None, idle_s: float | None = None, batch_size: int = 1
+    ) -> Worker:
         """Create a worker that processes this subscription's pending data.
 
         Args:
             name: The display name of the lease holder. Defaults to a unique name.
             retry: How to retry a failing message. Defaults to ``RetryPolicy()``.
             idle_s: Stop after this many seconds without work. None waits indefinitely.
+            batch_size: The maximum number of messages in a work item, up to 10,000. A crash repeats the whole batch.
+                More than 1 needs feature level 3.
 
         Returns:
             The worker. Enter it as a context manager, then iterate over it.
         """
-        return Worker(self.loop, self.inner.worker(name, retry=retry, idle_s=idle_s))
+        return Worker(self.loop, self.inner.worker(name, retry=retry, idle_s=idle_s, batch_size=batch_size))
 
 
 class Claim(_blocking.Claim):

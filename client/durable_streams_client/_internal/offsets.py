@@ -14,6 +14,11 @@ def advance(offset: Offset, size_bytes: int) -> Offset:
     return f"{generation}_{position + size_bytes:016d}"
 
 
+def is_same_generation(first: Offset, second: Offset) -> bool:
+    """Return whether two offsets have the same generation, and so all those between them."""
+    return _parse(first)[0] == _parse(second)[0]
+
+
 def _parse(offset: Offset) -> tuple[str, int]:
     generation, _, position = offset.partition("_")
     return generation, int(position or 0)  # START has no position.

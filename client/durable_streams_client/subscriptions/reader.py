@@ -4,22 +4,23 @@ A buffered append may have been deleted since. The worker therefore delivers it 
 start of its attempt. Other servers never confirm one, so this module may rely on the format of this server's offsets.
 """
 
+import asyncio
 import logging
-from collections import deque
-from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import accumulate, islice
 
-from durable_streams_client._internal.offsets import advance, count_bytes_between
+from durable_streams_client._internal.offsets import count_bytes_between, is_same_generation
+from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.errors import DurableStreamError, RetentionGoneError, StreamNotFoundError
 from durable_streams_client.streams.keep_alive import KeepAlive
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.subscriptions.batches import count_fitting, slice_appends
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import NOW, Offset, Page, ReadBounds, StreamGrant
+from durable_streams_client.types import NOW, Appends, Offset, Page, ReadBounds, StreamGrant
 
 MIN_APPENDS = 4
-"""Fewer appends are read one by one. Over HTTP, reading ahead takes two requests."""
+"""Without batches, fewer appends are read one by one."""
 MAX_MESSAGES = 100
+"""The size of a read, unless a batch is larger."""
 TIMEOUT_S = 2.0
 """The time limit of a request whose failure the next ordinary read deals with."""
 
@@ -31,16 +32,22 @@ class AppendReader:
 
     Attributes:
         is_buffered: Whether the latest append was read ahead.
+        batch_size: The maximum number of messages in a batch.
+        max_bytes: The maximum size of a read, and so of a batch. A single message may exceed it.
     """
 
-    def __init__(self, session: Session, subscription: str, grant: StreamGrant, max_bytes: int) -> None:
+    def __init__(
+        self, session: Session, subscription: str, grant: StreamGrant, max_bytes: int, batch_size: int = 1
+    ) -> None:
         self._session = session
         self._stream = Stream(session, grant.path)
         self._fields = {"subscription": subscription, "stream": grant.path}
         self._tail = grant.tail
-        self._max_bytes = max_bytes
-        self._is_confirmed = grant.is_started
-        self._buffer: deque[Page] = deque()
+        self.max_bytes = max_bytes
+        self.batch_size = batch_size
+        self._is_confirmed = grant.is_started or batch_size > 1
+        self._buffer: Appends | None = None
+        self._next_read: tuple[Offset, asyncio.Task[Appends | None]] | None = None
         self._last_append_bytes = 0
         """The size of the latest append, which predicts that of the next ones."""
         self._resume_at: Offset = ""
@@ -50,7 +57,13 @@ class AppendReader:
 
     async def read(self, offset: Offset) -> Page | None:
         """Return the append at an offset, or None if there is none. The offsets of successive calls must follow."""
-        page = self._buffer.popleft() if self._buffer else await self._read_ahead(offset)
+        if self._next_read is not None and self._next_read[0] == offset:
+            self._buffer = await self._next_read[1]
+            self._next_read = None
+        elif self._find(offset) is None:
+            self._buffer = await self._read_ahead(offset)
+        index = self._find(offset)
+        page = None if self._buffer is None or index is None else slice_appends(self._buffer, index, index + 1).page
         self.is_buffered = page is not None
         try:
             page = page or await self._read_retained(offset)
@@ -64,11 +77,31 @@ class AppendReader:
             self._keep_alive.start()
         return page
 
+    def peek(self, offset: Offset) -> Appends | None:
+        """Return the buffered appends from an offset on."""
+        index = self._find(offset)
+        if self._buffer is None or index is None:
+            return None
+        return slice_appends(self._buffer, index, len(self._buffer.sizes))
+
+    def prefetch(self, offset: Offset) -> None:
+        """Start the read for the batch at an offset, unless the buffer can fill it."""
+        index = self._find(offset)
+        if self._buffer is not None and index is not None:
+            is_filled = len(self._buffer.sizes) - index >= self.batch_size
+            if is_filled or self._buffer.page.next_offset >= self._tail:
+                return
+        if self._may_read_ahead(offset) and (self._next_read is None or self._next_read[0] != offset):
+            self._cancel_next_read()
+            self._next_read = offset, asyncio.create_task(self._read_ahead(offset))
+            self._next_read[1].add_done_callback(discard_exception)
+
     def record_start(self, *, is_confirmed: bool) -> None:
         """Note the server's response to the start of an attempt."""
         self._is_confirmed = is_confirmed
         if not is_confirmed:
-            self._buffer.clear()
+            self._buffer = None
+            self._cancel_next_read()
 
     async def is_shard_available(self) -> bool:
         """Return whether the stream's tail is readable, which never depends on the bucket."""
@@ -79,7 +112,8 @@ class AppendReader:
         return True
 
     def close(self) -> None:
-        """Stop renewing the TTL."""
+        """Stop reading, and renewing the TTL."""
+        self._cancel_next_read()
         if self._keep_alive is not None:
             self._keep_alive.stop()
 
@@ -91,55 +125,42 @@ class AppendReader:
             log.warning("unprocessed data is no longer retained; skipping it", extra={"fields": fields})
             return await self._stream.read(error.offset, limit=1) if error.offset else None
 
-    async def _read_ahead(self, offset: Offset) -> Page | None:
-        if not (self._is_confirmed and self._last_append_bytes) or offset < self._resume_at:
+    def _find(self, offset: Offset) -> int | None:
+        """Return the index of the buffered append at an offset."""
+        if self._buffer is None or not self._buffer.page.offset <= offset < self._buffer.page.next_offset:
             return None
-        if min(self._max_bytes, count_bytes_between(offset, self._tail)) < MIN_APPENDS * self._last_append_bytes:
+        return count_fitting(self._buffer.sizes, count_bytes_between(self._buffer.page.offset, offset))
+
+    def _cancel_next_read(self) -> None:
+        if self._next_read is not None:
+            self._next_read[1].cancel()
+            self._next_read = None
+
+    def _may_read_ahead(self, offset: Offset) -> bool:
+        if not (self._is_confirmed and self._resume_at <= offset < self._tail):
+            return False
+        readable_bytes = min(self.max_bytes, count_bytes_between(offset, self._tail))
+        return self.batch_size > 1 or 0 < MIN_APPENDS * self._last_append_bytes <= readable_bytes
+
+    async def _read_ahead(self, offset: Offset) -> Appends | None:
+        if not self._may_read_ahead(offset):
             return None
         transport = self._session.transport
         path = self._stream.path
-        timeout_s = min(TIMEOUT_S, self._session.timeout())
+        timeout_s = self._session.timeout() if self.batch_size > 1 else min(TIMEOUT_S, self._session.timeout())
+        limit = max(self.batch_size, MAX_MESSAGES)
         try:
-            bounds = ReadBounds(limit=min(MAX_MESSAGES, self._max_bytes // self._last_append_bytes))
-            page = await transport.read(path, offset, self._max_bytes, timeout_s, bounds)
-            bodies = await transport.split_page(path, page, timeout_s)
+            appends = await transport.read_appends(path, offset, limit, self.max_bytes, timeout_s)
+            page = appends.page
+            first_end = page.next_offset if len(page.bodies) == 1 else page.offset
+            if not is_same_generation(first_end, page.next_offset):  # The start of a stream has no generation.
+                first_end = (await transport.read(path, offset, 0, timeout_s, ReadBounds(limit=1))).next_offset
         except DurableStreamError:
             self._resume_at = self._tail
             return None
-        if not bodies or advance(page.offset, sum(map(len, bodies))) != page.next_offset:
+        is_contiguous = count_bytes_between(offset, page.next_offset) == sum(appends.sizes)
+        if not (page.bodies and is_contiguous and is_same_generation(first_end, page.next_offset)):
             self._resume_at = page.next_offset  # The page is compacted, or spans two generations.
             return None
-        appends = _split(page, bodies)
-        first = next(appends)
-        # Over HTTP, the server chooses the size of the page.
-        count = sum(size <= self._max_bytes for size in accumulate(map(len, bodies[1:])))
-        self._buffer.extend(islice(appends, count))
-        return first
-
-
-def _split(page: Page, bodies: Sequence[bytes]) -> Iterator[Page]:
-    """Yield the page that a read of each single append would have returned."""
-    is_text = page.content_type.lower().startswith("text/")
-    has_grpc_fields = bool(page.stream_id)
-    remaining_bytes = sum(map(len, bodies))
-    offset = page.offset
-    after_cr = page.after_cr
-    for index, body in enumerate(bodies):
-        if index:
-            after_cr = has_grpc_fields and is_text and bodies[index - 1].endswith(b"\r") and body.startswith(b"\n")
-        remaining_bytes -= len(body)
-        next_offset = advance(offset, len(body))
-        lag_bytes = page.lag_bytes
-        if lag_bytes is not None and remaining_bytes:
-            lag_bytes = lag_bytes + remaining_bytes if has_grpc_fields else None
-        yield replace(
-            page,
-            bodies=(body,),
-            offset=offset,
-            next_offset=next_offset,
-            up_to_date=page.up_to_date and not remaining_bytes,
-            closed=page.closed and not remaining_bytes,
-            lag_bytes=lag_bytes,
-            after_cr=after_cr,
-        )
-        offset = next_offset
+        count = count_fitting(appends.sizes, count_bytes_between(offset, self._tail))
+        return slice_appends(Appends(replace(page, offset=offset), appends.sizes), 0, max(count, 1))

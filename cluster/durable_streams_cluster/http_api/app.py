@@ -186,6 +186,7 @@ class HttpApp:
         apis[prefix_routes.PATH + b"/"] = prefix_routes.build_api(streams, limits)
         self._apis = {prefix: apis[prefix] for prefix in sorted(apis, key=len, reverse=True)}  # The longest one wins.
         self._views = {name: view for routes in all_routes for name, view in routes.views.items()}
+        self._views[requests.BATCH_VIEW] = self._catch_up.read_batch
         self._console = next((routes.console for routes in all_routes if routes.console is not None), None)
         descriptions = [routes.description for routes in all_routes]
         self._openapi = OpenApiDocument(descriptions, self.compressor, has_authentication=auth.is_enabled)

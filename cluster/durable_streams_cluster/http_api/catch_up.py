@@ -102,6 +102,18 @@ class CatchUpReads:
         response = self._page_response(page, read, selection.coding)
         return response if response.status == 304 else await self.compressor.compress(response, selection, page)
 
+    async def read_batch(self, path: str, read: ReadRequest) -> Response:
+        """Respond to ``?view=batch``, which tells the appends of one page apart."""
+        page = await self.streams.read(path, read.at, self.budget.capped_page_bytes(read.max_bytes), limit=read.limit)
+        if not isinstance(page, Page):
+            return responses.from_read_rejection(page, read.at)
+        if _is_slow_to_render(page):
+            await self.renderer.render(page)
+        response = pages.batch(page)
+        self.budget.check(len(response.body))
+        self.metrics.read_bytes += page.size
+        return response
+
     def _page_response(self, page: Page, read: ReadRequest, coding: str | None = None) -> Response:
         response = self._start_response(page, read, coding)
         if response.status == 200:

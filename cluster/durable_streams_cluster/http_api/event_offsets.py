@@ -49,16 +49,22 @@ def needs_offsets(page: Page) -> bool:
 
 
 def inject_offsets(page: Page) -> Iterator[None]:
-    """Inject offsets and cache the content on the page for all its readers. Yield between slices (see ``pages``)."""
+    """Inject offsets and cache the content and the new length of each append on the page.
+
+    Yield between slices (see ``pages``).
+    """
     if not needs_offsets(page) or not any(_HEADERS_KEY in record.body for record in page.records):
         return
     parts: list[bytes] = []
+    lengths: list[int] = []
     scanned_bytes = scanned_messages = 0
     for record in page.records:
         for position, body in zip(record.ends, record.appends, strict=True):
             if _HEADERS_KEY not in body:
                 parts.append(body)
+                lengths.append(len(body))
                 continue
+            first_part = len(parts)
             offset = b'"%b"' % str(_end_offset(page.generation_starts, position)).encode()
             for batch in iter_message_batches(body):
                 messages = [
@@ -72,6 +78,8 @@ def inject_offsets(page: Page) -> Iterator[None]:
                 if scanned_bytes >= BATCH_BYTES or scanned_messages >= BATCH_MESSAGES:
                     scanned_bytes = scanned_messages = 0
                     yield
+            lengths.append(sum(len(part) + 1 for part in parts[first_part:]) - 1)
+    page.encoded["lengths"] = _encode(lengths)
     page.encoded["content"] = b"[%b]" % b",".join(parts)
 
 

@@ -20,6 +20,7 @@ from durable_streams_cluster.http_api.responses import Response
 INLINE_RENDER_BYTES = 192 * 1024
 """A page up to this size is rendered by its first reader without yielding, in a few milliseconds."""
 
+_BINARY = (b"content-type", b"application/octet-stream")
 _HEAD_TEMPLATE = b"%b: %b\r\n" % SANDBOX + (
     b"stream-next-offset: %b\r\nstream-up-to-date: true\r\n%betag: %b\r\ncache-control: %b\r\n"
     b"content-type: %b\r\nvary: %b\r\ncontent-length: %d\r\n"
@@ -112,6 +113,23 @@ def content(page: Page) -> bytes:
     for _ in inject_offsets(page):
         pass
     return page.content
+
+
+def batch(page: Page) -> Response:
+    """Build the response of the batch view: a line of JSON that describes the page and its appends, and the page."""
+    body = content(page)
+    description = {
+        "contentType": page.content_type,
+        "offset": str(page.start),
+        "nextOffset": str(page.next),
+        "upToDate": page.up_to_date,
+        "closed": page.closed,
+        "sizes": list(map(len, page.bodies)),
+    }
+    if "lengths" in page.encoded:
+        description["lengths"] = msgspec.Raw(page.encoded["lengths"])
+    headers = [*COMMON, SANDBOX, _BINARY, (b"cache-control", caching.NO_STORE), responses.next_offset(page.next)]
+    return Response(200, headers, b"%b\n%b" % (msgspec.json.encode(description), body))
 
 
 def listing(page: Listing) -> Response:

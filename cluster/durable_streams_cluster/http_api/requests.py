@@ -42,8 +42,9 @@ _UNSUPPORTED_PATCH_HEADERS = ("Stream-TTL", "Stream-Expires-At", "Stream-Closed"
 
 RANGE_PARAMETERS = ("tail", "tail_bytes", "before", "since", "limit")
 """The query parameters that select a part of a stream (a protocol extension)."""
+BATCH_VIEW = "batch"
 _READ_PARAMETERS = frozenset(
-    {"offset", "live", "cursor", "view", "paged", "data_encoding", "lastEventId", *RANGE_PARAMETERS}
+    {"offset", "live", "cursor", "view", "max_bytes", "paged", "data_encoding", "lastEventId", *RANGE_PARAMETERS}
 )
 _COUNT = re.compile(r"0|[1-9][0-9]{0,8}")
 
@@ -96,6 +97,8 @@ class ReadRequest(msgspec.Struct, frozen=True):
     """Whether the response to a catch-up read has the Stream-Id header."""
     allows_duplicates: bool = False
     """Whether a catch-up read may return data from after its Stream-Next-Offset, which the client then reads again."""
+    max_bytes: int = 0
+    """The page size of the batch view, or 0 for the default."""
 
     @property
     def reports_start(self) -> bool:
@@ -340,9 +343,21 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
         headers.get(b"accept-encoding"),
         is_paged=params.get("paged") == "true",
     )
+    if view == BATCH_VIEW:
+        request = _apply_batch_bounds(request, params)
     if not params.keys().isdisjoint(RANGE_PARAMETERS):
         request = _apply_range(request, offset, params)
     return _apply_sse_options(request, params, headers) if live is ReadMode.SSE else request
+
+
+def _apply_batch_bounds(request: ReadRequest, params: dict[str, str]) -> ReadRequest:
+    """Return the request with the bounds of its page, and remove those from ``params``."""
+    limit = params.pop("limit", None)
+    max_messages = None if limit is None else validation.validate_read_limit(_parse_count(limit))
+    max_bytes = _parse_count(params.pop("max_bytes", "0"))
+    if max_bytes < 0:
+        raise BadRequest("max_bytes", "must be a number of bytes, with at most nine digits")
+    return msgspec.structs.replace(request, limit=max_messages, max_bytes=max_bytes)
 
 
 def _apply_sse_options(request: ReadRequest, params: Mapping[str, str], headers: Headers) -> ReadRequest:

@@ -45,6 +45,7 @@ from durable_streams_client.types import (
     UNBOUNDED,
     AppendRequest,
     AppendResult,
+    Appends,
     CreateRequest,
     CreateResult,
     DeleteRequest,
@@ -271,9 +272,10 @@ class GrpcTransport:
             else:
                 return codec.decode_page(page)
 
-    async def split_page(self, path: str, page: Page, timeout_s: float) -> Sequence[bytes]:
-        """Return the page's bodies, because ``Read`` keeps them apart."""
-        return page.bodies
+    async def read_appends(self, path: str, offset: Offset, limit: int, max_bytes: int, timeout_s: float) -> Appends:
+        """Call ``Read``, which keeps the appends apart."""
+        page = await self.read(path, offset, max_bytes, timeout_s, ReadBounds(limit=limit))
+        return Appends(page, list(map(len, page.bodies)))
 
     def follow(self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED) -> LiveRead:
         """Yield the pages of one read on the ``Follow`` RPC."""

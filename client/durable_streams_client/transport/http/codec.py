@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import pairwise
+from itertools import accumulate
 from typing import Any
 from urllib.parse import quote, urljoin, urlsplit
 
@@ -16,7 +16,6 @@ from durable_streams_client._internal.lengths import (
     MAX_HEADER_LENGTH,
     check_length,
 )
-from durable_streams_client._internal.offsets import count_bytes_between
 from durable_streams_client._internal.urls import redact_url
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.types import Token
@@ -397,22 +396,31 @@ def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
     )
 
 
-def split_page(page: types.Page, response: Response) -> list[bytes]:
-    """Split a page at the offsets in a response to ``view=appends``. Return nothing if the two do not match."""
+def decode_appends(response: Response) -> types.Appends:
+    """Decode the response to a read with ``view=batch``."""
+    line, _, data = response.body.partition(b"\n")
     try:
-        ends = [append["nextOffset"] for append in json.loads(response.body)]
-        offsets = [page.offset, *ends[: ends.index(page.next_offset) + 1]]
-        sizes = [count_bytes_between(start, end) for start, end in pairwise(offsets)]
-    except ValueError, LookupError, TypeError:
-        return []
-    data = b"".join(page.bodies)
-    separator = b"," if page.is_json else b""
-    bodies = []
-    position = 0
-    for size in sizes:
-        bodies.append(data[position : position + size])
-        position += size + len(separator)
-    return bodies if position == len(data) + len(separator) else []
+        fields = json.loads(line)
+        content_type = fields["contentType"]
+        gap = int(types.is_json(content_type))  # The opening bracket, and then a comma, precedes each append.
+        lengths = fields.get("lengths", fields["sizes"])
+        ends = accumulate(length + gap for length in lengths)
+        bodies = tuple(data[end - length : end] for end, length in zip(ends, lengths, strict=True))
+        lag_bytes = 0 if fields["upToDate"] else None
+        page = types.Page(
+            bodies,
+            fields["offset"],
+            fields["nextOffset"],
+            fields["upToDate"],
+            fields["closed"],
+            content_type,
+            lag_bytes,
+        )
+    except (ValueError, LookupError, TypeError) as error:
+        raise DurableStreamError(f"the response is not a batch of appends: {error!r}") from None
+    if bodies and len(data) != sum(lengths) + gap * (len(bodies) + 1):
+        raise DurableStreamError("the batch of appends has the wrong length; it may have been truncated")
+    return types.Appends(page, fields["sizes"])
 
 
 def _has_wrong_start(offset: types.Offset, response: Response) -> bool:

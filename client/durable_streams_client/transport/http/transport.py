@@ -40,6 +40,7 @@ from durable_streams_client.types import (
     UNBOUNDED,
     AppendRequest,
     AppendResult,
+    Appends,
     CreateRequest,
     CreateResult,
     HeadResult,
@@ -324,10 +325,10 @@ class HttpTransport:
         params = codec.read_params(offset, bounds)
         return codec.decode_page(params, await self._request("GET", path, loop_time() + timeout_s, params=params))
 
-    async def split_page(self, path: str, page: Page, timeout_s: float) -> Sequence[bytes]:
-        """Send a GET with ``view=appends``."""
-        params = {"offset": page.offset, "view": "appends"}
-        return codec.split_page(page, await self._request("GET", path, loop_time() + timeout_s, params=params))
+    async def read_appends(self, path: str, offset: Offset, limit: int, max_bytes: int, timeout_s: float) -> Appends:
+        """Send a GET with ``view=batch``."""
+        params = {"offset": offset, "view": "batch", "limit": str(limit), "max_bytes": str(max_bytes)}
+        return codec.decode_appends(await self._request("GET", path, loop_time() + timeout_s, params=params))
 
     async def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED

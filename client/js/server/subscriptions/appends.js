@@ -11,6 +11,9 @@ const CRC_TABLE = Int32Array.from({ length: 256 }, (_, byte) => {
   return crc;
 });
 
+/** @param {string} contentType */
+export const isJsonType = (contentType) => /^application\/json\s*(;|$)/i.test(contentType);
+
 /** One append. It holds any number of messages in a JSON stream, and one message in any other stream. */
 export class Append {
   #body;
@@ -18,16 +21,20 @@ export class Append {
   #separators;
 
   /**
-   * @param {Record<string, string>} headers The headers of a read with `limit=1`.
+   * @param {{contentType: string, offset: string, nextOffset: string}} page The page of a read with `limit=1`.
    * @param {Uint8Array} body Its body.
    */
-  constructor(headers, body) {
+  constructor({ contentType, offset, nextOffset }, body) {
     this.#body = body;
-    this.#separators = /^application\/json\s*(;|$)/i.test(headers["content-type"] ?? "") ? findSeparators(body) : null;
-    this.offset = String(headers["stream-start-offset"]);
-    this.nextOffset = String(headers["stream-next-offset"]);
-    /** A nonzero value that identifies the content, which compaction can change. */
-    this.checksum = crc32([encodeUtf8(this.nextOffset), body]) >>> 1 || 1;
+    this.isJson = isJsonType(contentType);
+    this.#separators = this.isJson ? findSeparators(body) : null;
+    this.offset = offset;
+    this.nextOffset = nextOffset;
+  }
+
+  /** Return a nonzero value that identifies the content, which compaction can change. */
+  computeChecksum() {
+    return crc32([encodeUtf8(this.nextOffset), this.#body]) >>> 1 || 1;
   }
 
   get messageCount() {
@@ -46,6 +53,14 @@ export class Append {
     let end = padded.length;
     while (padded[end - 1] <= SPACE) end--;
     return padded.slice(start, end);
+  }
+
+  /**
+   * Return the bytes of a range of messages, with the commas between them. This does not copy them.
+   * @type {(start: number, stop: number) => Uint8Array}
+   */
+  range(start, stop) {
+    return this.#separators ? this.#body.subarray(this.#separators[start] + 1, this.#separators[stop]) : this.#body;
   }
 
   /**
@@ -94,9 +109,9 @@ export async function writeDeadLetter(cluster, path, append, checkpoint, options
 
 /**
  * Return the positions of the outer brackets of a valid JSON array, and of the commas between its elements.
- * @param {Uint8Array} array
+ * @param {Uint8Array} array Its first and last byte are not examined.
  */
-function findSeparators(array) {
+export function findSeparators(array) {
   const separators = [0];
   let depth = 0;
   let isInString = false;

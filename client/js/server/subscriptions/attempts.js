@@ -13,14 +13,18 @@
 //   A lost worker   more than T    The dead letter
 //   Any other       maxAttempts    The dead letter
 //
-// Only the loss of an attempt that ran alone raises the count beyond T.
+// Only the loss of an attempt that ran alone raises the count beyond T. `batches.js` has the rules for several messages.
 
 import { sleep } from "../../connection/abort.js";
 import { ClusterError } from "../cluster.js";
 import { keepAlive } from "../keep-alive.js";
-import { Append, writeDeadLetter } from "./appends.js";
+import { writeDeadLetter } from "./appends.js";
+import { Batch, NO_NARROWING, narrowAfterFailure, narrowAfterSuccess } from "./batches.js";
 import { callHandler } from "./handlers.js";
+import { AppendReader } from "./reader.js";
 import { PAUSE_MS, parseJson, REQUEST_OPTIONS } from "./requests.js";
+
+/** @import { Append } from "./appends.js" */
 
 const MAX_DELAY_MS = 600_000;
 /** The backoff of a stream whose next append is lost, or is in a bucket that is unavailable. */
@@ -33,14 +37,20 @@ const OUTAGE_CODES = ["quota_exceeded", "outcome_unknown"];
 export const NO_CHECKPOINT = { checksum: 0, processed: 0, failures: 0, error: "", running: false, dead_letters: 0 };
 
 /**
- * @typedef {object} WorkItem One message of a JSON stream, or one append of any other stream.
+ * @typedef {object} WorkItem One message of a JSON stream, or one append of any other stream. With `batchSize`, one
+ *   or more of them.
  * @property {string} subscription The subscription's ID.
  * @property {string} path The stream's path.
- * @property {Uint8Array} data The message.
- * @property {() => any} json Parses the message.
- * @property {string} nextOffset The offset just after the append that contains the message.
- * @property {number} index The position in that append. With `path` and `nextOffset`, it identifies the message.
- * @property {number} attempt One more than the number of the message's failed attempts.
+ * @property {Uint8Array} data The message. With `batchSize`, a JSON array of the messages, or their concatenation.
+ * @property {() => any} json Parses the message. With `batchSize`, it always returns an array of the messages.
+ * @property {() => Uint8Array[]} messages Returns each message, which is an append unless the stream holds JSON.
+ * @property {string} position A value for the last message that increases with each message of the path.
+ * @property {(position: string) => import("./batches.js").Messages} after Omits the messages up to the `position` of an
+ *   earlier item of this path. A retry can start or end at another message than the attempt that has committed them.
+ * @property {string} nextOffset The offset just after the append that contains the last message.
+ * @property {number} index The first message's number in its append. With `path` and `nextOffset`, it identifies a
+ *   single message.
+ * @property {number} attempt One more than the number of the message's failed attempts. Such a message is not batched.
  * @property {number} generation It increases with every grant, so it can fence writes to other systems.
  * @property {AbortSignal} signal Aborted if the attempt times out, the lease is lost or the worker stops. If the
  *   handler has read this property, the message is then repeated, even if the handler returns.
@@ -61,8 +71,13 @@ export class StreamAttempts {
   #closing = Promise.withResolvers();
   /** @type {Append | undefined} */
   #append;
+  /** @type {Batch | undefined} */
+  #batch;
+  #reader;
   #offset;
   #checkpoint;
+  /** @type {import("./batches.js").Narrowing} */
+  #narrowing;
   /** The time for which the server must withhold the stream after its return. */
   #backoffMs;
   #isStartStored;
@@ -84,10 +99,15 @@ export class StreamAttempts {
     this.#stream = stream;
     this.#offset = (unsent ?? grant).offset;
     this.#checkpoint = (unsent ?? grant).checkpoint;
+    this.#reader = new AppendReader(pool, stream);
+    this.#narrowing = (this.#batchSize > 1 && (unsent ?? grant).narrowing) || NO_NARROWING;
     this.#backoffMs = unsent?.retry_after_ms ?? 0;
     this.#isStartStored = grant.is_started && !unsent;
     this.#isRunning = grant.is_started || grant.checkpoint.running;
-    if (this.#checkpoint.running) {
+    if (this.#checkpoint.running && this.#maxMessages > 1) {
+      this.#narrowing = { suspects: this.#narrowing.suspects || this.#batchSize, limit: 1 };
+      this.#update({ running: false });
+    } else if (this.#checkpoint.running) {
       const isCounted = this.mustRunAlone || this.#checkpoint.failures < this.#isolationFailures;
       this.#update({ running: false, failures: this.#checkpoint.failures + Number(isCounted), error: WORKER_LOST });
     }
@@ -111,6 +131,14 @@ export class StreamAttempts {
     return this.#offset < this.#stream.grant.tail && this.#backoffMs === 0;
   }
 
+  get #batchSize() {
+    return this.#pool.options.batchSize ?? 1;
+  }
+
+  get #maxMessages() {
+    return this.#checkpoint.failures > 0 ? 1 : Math.min(this.#narrowing.limit || Infinity, this.#batchSize);
+  }
+
   get #wasLost() {
     return this.#checkpoint.error === WORKER_LOST;
   }
@@ -129,32 +157,43 @@ export class StreamAttempts {
     this.#append ??= await this.#readAppend();
     const append = this.#append;
     if (!append) return false;
-    // An operator may have skipped the append's last message.
-    if (this.#checkpoint.processed >= append.messageCount) this.#advance(append);
-    else if (this.#isExhausted) await this.#deadLetter(append);
-    else if (this.#isStartStored || (await this.store({ isRunning: true }))) return this.hasWork;
+    const following = this.#maxMessages > 1 ? this.#reader.peek(append.nextOffset) : undefined;
+    const batch = new Batch(append, this.#checkpoint.processed, following, this.#maxMessages, this.#reader.maxBytes);
+    this.#batch = batch;
+    if (batch.count === 0) {
+      this.#advance(append, batch); // An operator has skipped the append's last message.
+    } else if (this.#isExhausted) {
+      await this.#deadLetter(append, batch);
+    } else {
+      if (this.#narrowing.suspects === 0) this.#reader.prefetch(batch.nextOffset);
+      if (!this.#isStartStored && !(await this.#storeStart(batch))) return false;
+      this.#reader.isBuffered = false; // The rest of the append is delivered even if the stream is deleted.
+      return this.hasWork;
+    }
     return false;
   }
 
   /** Call the handler for the attempt that has started, and record its outcome. */
   async finish() {
     const append = /** @type {Append} */ (this.#append);
-    const { handler, timeoutMs } = this.#pool.options;
+    const batch = /** @type {Batch} */ (this.#batch);
+    const { handler, timeoutMs, batchSize } = this.#pool.options;
     const { grant, generation, signal } = this.#stream;
-    const data = append.message(this.#checkpoint.processed);
+    const index = this.#checkpoint.processed;
     const work = {
       subscription: this.#claim.subscription,
       path: grant.path,
-      data,
-      json: () => parseJson(data),
-      nextOffset: append.nextOffset,
-      index: this.#checkpoint.processed,
+      ...(batchSize === undefined ? describeMessage(append.message(index)) : batch.after("")),
+      position: batch.position,
+      after: (/** @type {string} */ position) => batch.after(position),
+      nextOffset: batch.nextOffset,
+      index,
       attempt: this.#checkpoint.failures + 1,
       generation,
     };
     const { type, error } = await callHandler(handler, work, timeoutMs, signal);
-    if (type === "succeeded") this.#advance(append);
-    else if (type === "failed") this.#fail(error);
+    if (type === "succeeded") this.#advance(append, batch);
+    else if (type === "failed") this.#fail(error, batch);
     else this.#countsAsCrash = this.#claim.stalled.has(grant.path);
   }
 
@@ -163,8 +202,21 @@ export class StreamAttempts {
     if (this.#stream.signal.aborted) return false;
     this.#isRunning = isRunning;
     const result = await this.#claim.store(this.#buildAck());
-    if (result?.unstored.includes(this.#stream.grant.path)) await this.#leave();
+    const { path } = this.#stream.grant;
+    if (isRunning) this.#reader.recordStart(result?.unconfirmed?.includes(path) === false);
+    if (result?.unstored.includes(path)) await this.#leave();
     return this.hasWork;
+  }
+
+  /** @param {Batch} batch Return whether it may be delivered. Data that was read ahead may have been deleted. */
+  async #storeStart(batch) {
+    if (!(await this.store({ isRunning: true }))) return false;
+    const reader = this.#reader;
+    if (reader.isBuffered && !reader.isConfirmed) {
+      this.#append = undefined;
+      return false;
+    }
+    return reader.isConfirmed || !batch.rest;
   }
 
   /** Return the stream. An attempt that has not ended counts as interrupted, unless it has blocked the event loop. */
@@ -176,7 +228,8 @@ export class StreamAttempts {
 
   #buildAck() {
     const checkpoint = { ...this.#checkpoint, running: this.#isRunning };
-    return { path: this.#stream.grant.path, offset: this.#offset, checkpoint, retry_after_ms: this.#backoffMs };
+    const ack = { path: this.#stream.grant.path, offset: this.#offset, checkpoint, retry_after_ms: this.#backoffMs };
+    return this.#narrowing.suspects > 0 ? { ...ack, narrowing: this.#narrowing } : ack;
   }
 
   /** End this grant after a pause, because the next one may follow at once, and fail in the same way. */
@@ -187,13 +240,14 @@ export class StreamAttempts {
   }
 
   async #readAppend() {
-    const append = await this.#readRetained().catch((error) => this.#handleReadError(error));
+    const append = await this.#reader.read(this.#offset).catch((error) => this.#handleReadError(error));
     if (!append) return undefined;
     if (append.messageCount === 0) return void (await this.#leave());
-    const { checksum, processed, dead_letters } = this.#checkpoint;
+    const { processed, dead_letters } = this.#checkpoint;
+    const checksum = append.computeChecksum();
     // If a grant has started the lost attempt, it had no checksum.
-    const isSame = checksum === append.checksum || (this.#wasLost && processed === 0);
-    this.#update({ ...(isSame ? {} : NO_CHECKPOINT), checksum: append.checksum, dead_letters });
+    const isSame = checksum === this.#checkpoint.checksum || (this.#wasLost && processed === 0);
+    this.#update({ ...(isSame ? {} : NO_CHECKPOINT), checksum, dead_letters });
     return append;
   }
 
@@ -206,7 +260,7 @@ export class StreamAttempts {
     }
     try {
       if (![400, 424, 503].includes(error?.status)) throw error;
-      await this.#read("now"); // The tail never depends on the bucket. If this fails too, the shard is down.
+      await this.#reader.readOne("now"); // The tail never depends on the bucket. If this fails too, the shard is down.
     } catch {
       this.#stream.warn("stream is unavailable; leaving its data to a later grant", error);
       return this.#leave();
@@ -217,50 +271,46 @@ export class StreamAttempts {
     this.#backoffMs = UNREADABLE_BACKOFF_MS;
   }
 
-  #readRetained() {
-    return this.#read(this.#offset).catch((error) => {
-      const firstOffset = error?.code === "offset_gone" && error.headers.get("stream-first-offset");
-      if (!firstOffset) throw error;
-      this.#stream.warn("unprocessed data is no longer retained; skipping it");
-      return this.#read(firstOffset);
-    });
-  }
-
-  /** @param {string} offset */
-  async #read(offset) {
-    const { grant, signal } = this.#stream;
-    const query = { offset, limit: "1", paged: "true" };
-    const { headers, body } = await this.#pool.cluster.send("GET", grant.path, { ...REQUEST_OPTIONS, query, signal });
-    return new Append(headers, new Uint8Array(body)); // The `slice` of a Node.js `Buffer` does not copy.
-  }
-
-  /** @param {Append} append The append whose current message is processed or dead-lettered. */
-  #advance(append) {
-    const { checksum, processed, dead_letters } = this.#checkpoint;
-    if (processed + 1 < append.messageCount) {
-      this.#endAttempt({ ...NO_CHECKPOINT, checksum, processed: processed + 1, dead_letters });
+  /**
+   * Move past a batch that is processed or dead-lettered.
+   * @type {(append: Append, batch: Batch) => void}
+   */
+  #advance(append, batch) {
+    const { checksum, dead_letters } = this.#checkpoint;
+    if (batch.endIndex < append.messageCount) {
+      this.#endAttempt({ ...NO_CHECKPOINT, checksum, processed: batch.endIndex, dead_letters });
     } else {
-      this.#offset = append.nextOffset;
+      this.#offset = batch.nextOffset;
       this.#append = undefined;
       this.#endAttempt({ ...NO_CHECKPOINT, dead_letters });
     }
+    const isDone = this.#offset >= this.#stream.grant.tail;
+    this.#narrowing = isDone ? NO_NARROWING : narrowAfterSuccess(this.#narrowing, batch);
   }
 
-  /** @param {unknown} error A failure. It does not count against the message during an outage or a lack of quota. */
-  #fail(error) {
+  /**
+   * Record a failure. It does not count against the message during an outage or a lack of quota.
+   * @type {(error: unknown, batch: Batch) => void}
+   */
+  #fail(error, batch) {
     const isOutage = error instanceof ClusterError && (error.isTemporary || OUTAGE_CODES.includes(error.code));
+    if (batch.count > 1 && !isOutage) {
+      this.#narrowing = narrowAfterFailure(batch);
+      this.#endAttempt({});
+      return this.#stream.warn("failed to process batch; splitting it", error);
+    }
     const failures = this.#checkpoint.failures + (isOutage ? 0 : 1);
     this.#endAttempt({ failures, error: describe(error) }, { backsOff: failures < this.#pool.options.maxAttempts });
     this.#stream.warn("failed to process message", error);
   }
 
-  /** @param {Append} append */
-  async #deadLetter(append) {
+  /** @type {(append: Append, batch: Batch) => Promise<void>} */
+  async #deadLetter(append, batch) {
     // Store the last failure first. Otherwise, the next worker could process a message that is dead-lettered.
     if (!(await this.store())) return;
     const path = `${this.#stream.grant.path}.dead-letters/${this.#claim.subscription}`;
     try {
-      await this.#read("now"); // A deleted stream must leave no copy of its message.
+      await this.#reader.readOne("now"); // A deleted stream must leave no copy of its message.
       await writeDeadLetter(this.#pool.cluster, path, append, this.#checkpoint, REQUEST_OPTIONS);
     } catch (error) {
       if (this.#stream.signal.aborted) return;
@@ -269,7 +319,7 @@ export class StreamAttempts {
       return this.#stream.warn("cannot write dead-letter stream", error);
     }
     this.#update({ dead_letters: this.#checkpoint.dead_letters + 1 });
-    this.#advance(append);
+    this.#advance(append, batch);
     this.#stream.warn("dead-lettered message");
   }
 
@@ -286,6 +336,11 @@ export class StreamAttempts {
   #update(changes) {
     this.#checkpoint = { ...this.#checkpoint, ...changes };
   }
+}
+
+/** @param {Uint8Array} data The only message of a work item. */
+function describeMessage(data) {
+  return { data, json: () => parseJson(data), messages: () => [data] };
 }
 
 /**

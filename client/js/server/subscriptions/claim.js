@@ -129,7 +129,8 @@ export class Claim {
     if (this.#isSending) return;
     this.#isSending = true;
     while (this.#isDue) {
-      await sleep(0); // Slots that finish together share one write.
+      // Slots that finish together share one write. A timer takes a millisecond, so a single slot does not wait for it.
+      await (this.served.size + this.#takers.length > 1 ? sleep(0) : undefined);
       this.#isDue = false;
       const takers = this.#takers.splice(0);
       const eligible = this.isLost ? [] : takers;

@@ -25,7 +25,7 @@ const MAX_TIMER_MS = 2 ** 31 - 1;
  * @returns {unknown}
  */
 
-/** @typedef {Required<WorkOptions> & {handler: Handler, drainTimeoutMs: number}} ResolvedOptions */
+/** @typedef {Required<WorkOptions> & {handler: Handler, drainTimeoutMs: number, batchSize?: number}} ResolvedOptions */
 
 /**
  * Validate the options, and fill in their defaults.

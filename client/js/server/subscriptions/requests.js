@@ -4,6 +4,7 @@ import { encodePath } from "../paths.js";
 
 /** @import { Cluster } from "../cluster.js" */
 /** @import { Checkpoint } from "./attempts.js" */
+/** @import { Narrowing } from "./batches.js" */
 
 /** How long a worker retries a request. The stream then frees its slot, and a later grant hands it out again. */
 export const REQUEST_TIMEOUT_MS = 5000;
@@ -16,11 +17,12 @@ export const BRIEF = { brief: "true" };
 const RETRYABLE_CODES = ["CONFLICT", "quota_exceeded"];
 
 /**
- * @typedef {{path: string, offset: string, checkpoint: Checkpoint, retry_after_ms: number}} Ack
- * @typedef {{path: string, offset: string, tail: string, checkpoint: Checkpoint, is_started?: boolean}} Grant
+ * @typedef {{path: string, offset: string, checkpoint: Checkpoint, retry_after_ms: number, narrowing?: Narrowing}} Ack
+ * @typedef {{path: string, offset: string, tail: string, checkpoint: Checkpoint, is_started?: boolean,
+ *   narrowing?: Narrowing}} Grant
  * @typedef {{claim_id: string, sequence: number, acks: Ack[], keep: string[], take: number}} ExchangeRequest
  * @typedef {{grants: Grant[], generation: number, lease_ttl_ms: number, shared: boolean, has_more: boolean,
- *   has_interrupted?: boolean, unstored: string[], warning?: string}} ExchangeResult
+ *   has_interrupted?: boolean, unstored: string[], unconfirmed?: string[], warning?: string}} ExchangeResult
  * @typedef {(subscription: string, request: ExchangeRequest, timeoutMs: number) => Promise<ExchangeResult>} Exchange
  */
 

@@ -5,11 +5,17 @@ import { Pool } from "./pool.js";
 import { parseJson, postExtension, subscriptionUrl, upgradeError } from "./requests.js";
 import { WakeSearch } from "./search.js";
 
+/** The server's limit for the messages of one read. */
+const MAX_BATCH_SIZE = 10_000;
+
 /**
- * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal, drainTimeoutMs?: number}} WorkerOptions
+ * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal, drainTimeoutMs?: number,
+ *   batchSize?: number}} WorkerOptions
  *   Other workers see `name` as the lease holder. `signal` stops the worker: it starts nothing further, and lets its
  *   handlers continue for `drainTimeoutMs`, which is 0 by default. It then aborts `work.signal`, waits for the handlers
  *   until their timeout, and returns its streams. An interrupted attempt counts as no failure, and is repeated first.
+ *   `batchSize`, up to 10,000, gives the handler up to that many messages of one stream. More than 1 needs feature
+ *   level 3.
  */
 
 /**
@@ -109,10 +115,14 @@ export async function runWorkerPool(cluster, wakeStream, handler, options = {}) 
  * @param {WorkerOptions} options
  */
 async function serve(cluster, source, handler, options) {
-  const { signal, name = `worker-${crypto.randomUUID().slice(0, 8)}` } = options;
+  const { signal, batchSize, name = `worker-${crypto.randomUUID().slice(0, 8)}` } = options;
+  if (batchSize !== undefined && !(Number.isInteger(batchSize) && batchSize >= 1 && batchSize <= MAX_BATCH_SIZE)) {
+    throw new RangeError(`invalid batchSize ${batchSize}: expected an integer from 1 to ${MAX_BATCH_SIZE}`);
+  }
+  const identity = { worker: name, uses_batches: (batchSize ?? 1) > 1 };
   /** @type {import("./requests.js").Exchange} */
   async function exchange(id, request, attemptTimeoutMs) {
-    const init = { body: JSON.stringify({ worker: name, ...request }), timeoutMs: 0, attemptTimeoutMs };
+    const init = { body: JSON.stringify({ ...identity, ...request }), timeoutMs: 0, attemptTimeoutMs };
     const sending = postExtension(cluster, subscriptionUrl(cluster, id, "/exchange"), init);
     return sending.then(parseJson).catch((cause) => {
       if (cause instanceof ClusterError) throw cause;
@@ -120,7 +130,12 @@ async function serve(cluster, source, handler, options) {
       throw new ClusterError(`the exchange has failed: ${cause}`, { status: 0, code: "outcome_unknown", cause });
     });
   }
-  const pool = new Pool(cluster, resolveOptions(handler, options), exchange, "subscription" in source);
+  const pool = new Pool(
+    cluster,
+    { ...resolveOptions(handler, options), batchSize },
+    exchange,
+    "subscription" in source,
+  );
   const search = new WakeSearch(pool, source);
   if (signal?.aborted) return;
   const stop = () => pool.stop(signal?.reason, pool.options.drainTimeoutMs);

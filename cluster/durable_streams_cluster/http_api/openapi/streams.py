@@ -327,9 +327,11 @@ _APPEND = Operation(
 
 
 def _describe_read(views: Mapping[str, str]) -> Operation:
+    views = {**views, "batch": "one page, after a line of JSON with the size of each append."}
     choices = " ".join(f"`{name}`: {description}" for name, description in views.items())
-    rule = "It excludes `live`, `tail`, `before`, `since` and `limit`."
+    rule = "It excludes `live`, `tail`, `before` and `since`, and only `batch` takes `limit`."
     view = Query("view", f"Return a view instead of the messages. {rule} {choices}", one_of(*views))
+    max_bytes = Query("max_bytes", "With `view=batch`, the page size. An append is never split.", integer(0, 10**9 - 1))
     content = {"application/json": explain(array({}), "The messages of a JSON stream."), "*/*": BYTES}
     return Operation(
         name="readStream",
@@ -339,7 +341,7 @@ def _describe_read(views: Mapping[str, str]) -> Operation:
         description="A catch-up read returns the data up to the tail, within the `max-catch-up-bytes` setting. "
         "Continue from `Stream-Next-Offset` until `Stream-Up-To-Date` is set.",
         scopes="`read`",
-        parameters=[_PATH, READ_FROM, LIVE, *EXTENDED_READ_OPTIONS, *([view] if views else []), *READ_OPTIONS, _USER],
+        parameters=[_PATH, READ_FROM, LIVE, *EXTENDED_READ_OPTIONS, view, max_bytes, *READ_OPTIONS, _USER],
         responses=describe_page("A page in the stream's content type, or events.", EXTENDED_READ_HEADERS, content),
         errors=[*LOOKUP_ERRORS, NOT_ACCEPTABLE, OFFSET_GONE, Error(413, "too_large"), DATA_LOSS],
     )

@@ -16,23 +16,37 @@ export type WorkItem = {
      */
     path: string;
     /**
-     * The message.
+     * The message. With `batchSize`, a JSON array of the messages, or their concatenation.
      */
     data: Uint8Array;
     /**
-     * Parses the message.
+     * Parses the message. With `batchSize`, it always returns an array of the messages.
      */
     json: () => any;
     /**
-     * The offset just after the append that contains the message.
+     * Returns each message, which is an append unless the stream holds JSON.
+     */
+    messages: () => Uint8Array[];
+    /**
+     * A value for the last message that increases with each message of the path.
+     */
+    position: string;
+    /**
+     * Omits the messages up to the `position` of an
+     * earlier item of this path. A retry can start or end at another message than the attempt that has committed them.
+     */
+    after: (position: string) => import("./batches.js").Messages;
+    /**
+     * The offset just after the append that contains the last message.
      */
     nextOffset: string;
     /**
-     * The position in that append. With `path` and `nextOffset`, it identifies the message.
+     * The first message's number in its append. With `path` and `nextOffset`, it identifies a
+     * single message.
      */
     index: number;
     /**
-     * One more than the number of the message's failed attempts.
+     * One more than the number of the message's failed attempts. Such a message is not batched.
      */
     attempt: number;
     /**
@@ -60,14 +74,20 @@ export type PendingStream = {
     checkpoint?: Checkpoint;
 };
 /**
- * @typedef {object} WorkItem One message of a JSON stream, or one append of any other stream.
+ * @typedef {object} WorkItem One message of a JSON stream, or one append of any other stream. With `batchSize`, one
+ *   or more of them.
  * @property {string} subscription The subscription's ID.
  * @property {string} path The stream's path.
- * @property {Uint8Array} data The message.
- * @property {() => any} json Parses the message.
- * @property {string} nextOffset The offset just after the append that contains the message.
- * @property {number} index The position in that append. With `path` and `nextOffset`, it identifies the message.
- * @property {number} attempt One more than the number of the message's failed attempts.
+ * @property {Uint8Array} data The message. With `batchSize`, a JSON array of the messages, or their concatenation.
+ * @property {() => any} json Parses the message. With `batchSize`, it always returns an array of the messages.
+ * @property {() => Uint8Array[]} messages Returns each message, which is an append unless the stream holds JSON.
+ * @property {string} position A value for the last message that increases with each message of the path.
+ * @property {(position: string) => import("./batches.js").Messages} after Omits the messages up to the `position` of an
+ *   earlier item of this path. A retry can start or end at another message than the attempt that has committed them.
+ * @property {string} nextOffset The offset just after the append that contains the last message.
+ * @property {number} index The first message's number in its append. With `path` and `nextOffset`, it identifies a
+ *   single message.
+ * @property {number} attempt One more than the number of the message's failed attempts. Such a message is not batched.
  * @property {number} generation It increases with every grant, so it can fence writes to other systems.
  * @property {AbortSignal} signal Aborted if the attempt times out, the lease is lost or the worker stops. If the
  *   handler has read this property, the message is then repeated, even if the handler returns.

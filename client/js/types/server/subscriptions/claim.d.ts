@@ -49,6 +49,7 @@ export declare class Claim {
         path: string;
         offset: string;
         retry_after_ms: number;
+        narrowing?: import("./batches.js").Narrowing;
         checkpoint: {
             running: boolean;
             checksum: number;

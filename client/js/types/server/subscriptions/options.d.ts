@@ -33,6 +33,7 @@ export type Handler = (work: import("./attempts.js").WorkItem) => unknown;
 export type ResolvedOptions = Required<WorkOptions> & {
     handler: Handler;
     drainTimeoutMs: number;
+    batchSize?: number;
 };
 /**
  * @typedef {object} WorkOptions Give all workers of a subscription the same values.
@@ -53,7 +54,7 @@ export type ResolvedOptions = Required<WorkOptions> & {
  * @param {import("./attempts.js").WorkItem} work
  * @returns {unknown}
  */
-/** @typedef {Required<WorkOptions> & {handler: Handler, drainTimeoutMs: number}} ResolvedOptions */
+/** @typedef {Required<WorkOptions> & {handler: Handler, drainTimeoutMs: number, batchSize?: number}} ResolvedOptions */
 /**
  * Validate the options, and fill in their defaults.
  * @param {Handler} handler

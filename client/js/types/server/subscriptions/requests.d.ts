@@ -1,8 +1,10 @@
 import { ClusterError } from "../cluster.js";
 import type { Cluster } from "../cluster.js";
 import type { Checkpoint } from "./attempts.js";
+import type { Narrowing } from "./batches.js";
 /** @import { Cluster } from "../cluster.js" */
 /** @import { Checkpoint } from "./attempts.js" */
+/** @import { Narrowing } from "./batches.js" */
 /** How long a worker retries a request. The stream then frees its slot, and a later grant hands it out again. */
 export declare const REQUEST_TIMEOUT_MS = 5000;
 export declare const REQUEST_OPTIONS: {
@@ -19,6 +21,7 @@ export type Ack = {
     offset: string;
     checkpoint: Checkpoint;
     retry_after_ms: number;
+    narrowing?: Narrowing;
 };
 export type Grant = {
     path: string;
@@ -26,6 +29,7 @@ export type Grant = {
     tail: string;
     checkpoint: Checkpoint;
     is_started?: boolean;
+    narrowing?: Narrowing;
 };
 export type ExchangeRequest = {
     claim_id: string;
@@ -42,15 +46,17 @@ export type ExchangeResult = {
     has_more: boolean;
     has_interrupted?: boolean;
     unstored: string[];
+    unconfirmed?: string[];
     warning?: string;
 };
 export type Exchange = (subscription: string, request: ExchangeRequest, timeoutMs: number) => Promise<ExchangeResult>;
 /**
- * @typedef {{path: string, offset: string, checkpoint: Checkpoint, retry_after_ms: number}} Ack
- * @typedef {{path: string, offset: string, tail: string, checkpoint: Checkpoint, is_started?: boolean}} Grant
+ * @typedef {{path: string, offset: string, checkpoint: Checkpoint, retry_after_ms: number, narrowing?: Narrowing}} Ack
+ * @typedef {{path: string, offset: string, tail: string, checkpoint: Checkpoint, is_started?: boolean,
+ *   narrowing?: Narrowing}} Grant
  * @typedef {{claim_id: string, sequence: number, acks: Ack[], keep: string[], take: number}} ExchangeRequest
  * @typedef {{grants: Grant[], generation: number, lease_ttl_ms: number, shared: boolean, has_more: boolean,
- *   has_interrupted?: boolean, unstored: string[], warning?: string}} ExchangeResult
+ *   has_interrupted?: boolean, unstored: string[], unconfirmed?: string[], warning?: string}} ExchangeResult
  * @typedef {(subscription: string, request: ExchangeRequest, timeoutMs: number) => Promise<ExchangeResult>} Exchange
  */
 /**

@@ -2,6 +2,7 @@ export type WorkerOptions = import("./options.js").WorkOptions & {
     name?: string;
     signal?: AbortSignal;
     drainTimeoutMs?: number;
+    batchSize?: number;
 };
 export type SubscriptionOptions = {
     /**
@@ -31,10 +32,13 @@ export type SubscriptionOptions = {
     leaseMs?: number;
 };
 /**
- * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal, drainTimeoutMs?: number}} WorkerOptions
+ * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal, drainTimeoutMs?: number,
+ *   batchSize?: number}} WorkerOptions
  *   Other workers see `name` as the lease holder. `signal` stops the worker: it starts nothing further, and lets its
  *   handlers continue for `drainTimeoutMs`, which is 0 by default. It then aborts `work.signal`, waits for the handlers
  *   until their timeout, and returns its streams. An interrupted attempt counts as no failure, and is repeated first.
+ *   `batchSize`, up to 10,000, gives the handler up to that many messages of one stream. More than 1 needs feature
+ *   level 3.
  */
 /**
  * @typedef {object} SubscriptionOptions

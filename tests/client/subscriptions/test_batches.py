@@ -1,0 +1,90 @@
+"""Batches in the interfaces of the Python worker, with a real node in virtual time."""
+
+import asyncio
+
+import pytest
+
+from durable_streams_client import RetryPolicy, UnavailableError
+from tests.client.subscriptions.harness import intercept_exchanges, running_pool
+
+pytestmark = pytest.mark.loop("virtual", timeout_s=10_000)
+
+
+async def fill(pool, count):
+    await pool.subscribe("a")
+    stream = pool.client.stream("a/0", content_type="application/json")
+    await stream.create()
+    for number in range(count):
+        await stream.append(number)
+    return stream
+
+
+def open_worker(pool, batch_size, **retry):
+    return pool.client.worker("wakes", retry=RetryPolicy(**retry), idle_s=0, batch_size=batch_size)
+
+
+async def test_iteration_costs_one_exchange_per_batch_and_waits_for_none():
+    async with running_pool() as pool:
+        await fill(pool, 250)
+        requests = intercept_exchanges(pool.client)
+        async with open_worker(pool, 100) as worker:
+            batches = [work.json() async for work in worker]
+        assert batches == [list(range(100)), list(range(100, 200)), list(range(200, 250))]
+        assert sum(bool(request.acks) for request in requests) == 3
+
+
+async def test_next_batch_is_read_while_the_handler_runs():
+    async with running_pool() as pool:
+        await fill(pool, 200)
+        transport = pool.client.session.transport
+        read_appends = transport.read_appends
+        reads = []
+        transport.read_appends = lambda *args: reads.append(args) or read_appends(*args)
+        async with open_worker(pool, 100) as worker:
+            await anext(worker)
+            await asyncio.sleep(1)
+            assert len(reads) == 2
+
+
+async def test_narrowing_survives_a_handover():
+    async with running_pool() as pool:
+        await fill(pool, 100)
+        async with open_worker(pool, 100) as worker:
+            await anext(worker)
+            worker.fail(ValueError())
+        async with open_worker(pool, 100) as worker:
+            work = await anext(worker)
+        assert (len(work.json()), work.attempt) == (50, 1)
+
+
+async def test_outage_of_the_cluster_does_not_split_a_batch():
+    async with running_pool() as pool:
+        await fill(pool, 10)
+        async with open_worker(pool, 10) as worker:
+            await anext(worker)
+            worker.fail(UnavailableError("no leader"))
+            assert len((await anext(worker)).json()) == 10
+
+
+@pytest.mark.parametrize("first_size", [1, 150])
+async def test_delivers_no_append_that_was_read_before_a_deletion(first_size):
+    async with running_pool() as pool:
+        stream = await fill(pool, 0)
+        await stream.append(str(list(range(first_size))).encode())
+        for number in range(first_size, 250):
+            await stream.append(number)
+        seen = []
+        async with open_worker(pool, 100) as worker:
+            async for work in worker:
+                await asyncio.sleep(1)
+                if not seen:
+                    await stream.delete()
+                seen += work.json()
+        assert seen == list(range(max(first_size, 100)))
+
+
+@pytest.mark.parametrize("batch_size", [0, 10_001, 1.5, None])
+async def test_invalid_size_is_refused(batch_size):
+    async with running_pool() as pool:
+        with pytest.raises(ValueError, match="batch_size"):
+            open_worker(pool, batch_size)
