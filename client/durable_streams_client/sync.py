@@ -1727,7 +1727,8 @@ class JobQueue(_blocking.JobQueue):
     job's crash, it is ``interrupted``, and runs again.
 
     The queue ``NAME`` uses the subscription ``NAME`` and the streams under ``NAME/``. A tenant or an ID is one path
-    segment of up to 200 bytes. Each method raises ``ValueError`` for any other.
+    segment of up to 200 bytes, other than ``-``, without ``*``, ``%2A``, the prefix ``hex~`` or the suffix
+    ``.dead-letters``. Each method raises ``ValueError`` for any other string.
     """
 
     _attempt_class = Attempt
@@ -1756,7 +1757,7 @@ class JobQueue(_blocking.JobQueue):
             The job's log and status, and whether it existed.
 
         Raises:
-            StreamExistsError: The job exists with another payload.
+            StreamExistsError: The job exists with another payload, or its log was deleted before its end.
             TypeError, ValueError: ``payload`` has no JSON form.
             TooLargeError, InvalidJsonError: ``payload`` exceeds a limit of the server.
             UnavailableError, OutcomeUnknownError: An outage has outlasted the client's timeout. Repeat the call.
@@ -1781,14 +1782,14 @@ class JobQueue(_blocking.JobQueue):
         return Submission(self.loop, self.loop.run(self.inner.resubmit(tenant, job_id, new_id)))
 
     def cancel(self, tenant: str, job_id: str) -> JobInfo | None:
-        """Stop a job, or keep it from starting. A job that has ended keeps its status.
+        """Stop a job, or keep it from starting. A job that has ended keeps its status. An unknown ID is not reserved.
 
         Args:
             tenant: The job's tenant.
             job_id: The job's ID.
 
         Returns:
-            The job's final status, or None if it does not exist.
+            The job's final status, or None if it has no log.
 
         Raises:
             UnavailableError, OutcomeUnknownError: An outage has outlasted the client's timeout. Repeat the call.
@@ -1821,6 +1822,7 @@ class JobQueue(_blocking.JobQueue):
 
         The handler is cancelled if its job is cancelled, the worker stops or a lease is lost. In the blocking API, each
         call has its own thread, which cannot be cancelled. The methods of its attempt then raise an error instead.
+        Its slot is freed at once, so the thread can overlap with a retry.
 
         Args:
             handler: A function of the payload and the running attempt. The job is completed when it returns. After an

@@ -285,7 +285,8 @@ class JobQueue(ForkSafeWrapper[job_queue.JobQueue]):
     job's crash, it is ``interrupted``, and runs again.
 
     The queue ``NAME`` uses the subscription ``NAME`` and the streams under ``NAME/``. A tenant or an ID is one path
-    segment of up to 200 bytes. Each method raises ``ValueError`` for any other.
+    segment of up to 200 bytes, other than ``-``, without ``*``, ``%2A``, the prefix ``hex~`` or the suffix
+    ``.dead-letters``. Each method raises ``ValueError`` for any other string.
     """
 
     _attempt_class: type[Attempt]

@@ -41,7 +41,8 @@ SIGINT and SIGHUP are forwarded to the processes of COMMAND at once, and SIGTERM
 the lease is lost, if the attempt times out, or if they outlive COMMAND by 2 seconds. SIGKILL follows after --grace, at
 a second Ctrl-C, or at once if the worker is killed. On Linux, Ctrl-Z suspends them. COMMAND has no controlling
 terminal. On macOS, only the process group of COMMAND is signalled, and background processes can outlive it until the
-worker stops. On Windows, the worker ends only COMMAND itself.
+worker stops. On Windows, the worker ends only COMMAND itself. After SIGTERM, the exit status is 0 with --drain, and
+otherwise 130.
 """
 
 type Runner = ProcessRunner | JobRunner

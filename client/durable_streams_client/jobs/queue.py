@@ -55,7 +55,8 @@ class JobQueue:
     job's crash, it is ``interrupted``, and runs again.
 
     The queue ``NAME`` uses the subscription ``NAME`` and the streams under ``NAME/``. A tenant or an ID is one path
-    segment of up to 200 bytes. Each method raises ``ValueError`` for any other.
+    segment of up to 200 bytes, other than ``-``, without ``*``, ``%2A``, the prefix ``hex~`` or the suffix
+    ``.dead-letters``. Each method raises ``ValueError`` for any other string.
     """
 
     def __init__(self, session: Session, name: str, retention_s: float | None) -> None:
@@ -96,7 +97,7 @@ class JobQueue:
             The job's log and status, and whether it existed.
 
         Raises:
-            StreamExistsError: The job exists with another payload.
+            StreamExistsError: The job exists with another payload, or its log was deleted before its end.
             TypeError, ValueError: ``payload`` has no JSON form.
             TooLargeError, InvalidJsonError: ``payload`` exceeds a limit of the server.
             UnavailableError, OutcomeUnknownError: An outage has outlasted the client's timeout. Repeat the call.
@@ -127,14 +128,14 @@ class JobQueue:
         return await self.submit(tenant, new_id, await self._open(tenant, job_id).read_failed_payload())
 
     async def cancel(self, tenant: str, job_id: str) -> JobInfo | None:
-        """Stop a job, or keep it from starting. A job that has ended keeps its status.
+        """Stop a job, or keep it from starting. A job that has ended keeps its status. An unknown ID is not reserved.
 
         Args:
             tenant: The job's tenant.
             job_id: The job's ID.
 
         Returns:
-            The job's final status, or None if it does not exist.
+            The job's final status, or None if it has no log.
 
         Raises:
             UnavailableError, OutcomeUnknownError: An outage has outlasted the client's timeout. Repeat the call.
@@ -167,6 +168,7 @@ class JobQueue:
 
         The handler is cancelled if its job is cancelled, the worker stops or a lease is lost. In the blocking API, each
         call has its own thread, which cannot be cancelled. The methods of its attempt then raise an error instead.
+        Its slot is freed at once, so the thread can overlap with a retry.
 
         Args:
             handler: A function of the payload and the running attempt. The job is completed when it returns. After an
@@ -223,7 +225,7 @@ class JobQueue:
         (payload,) = work.json()
         # With equal leases, a handler that blocks the event loop loses both, which counts as a crash.
         await outcomes.run_attempt(job.log, lambda attempt: attempt.run(invoke(handler, payload, attempt)), lease_s)
-        if await job.clean_up(may_have_letter=work.attempt > 1) is None:
+        if await job.clean_up(may_have_letter=work.attempt > 1, data=work.data) is None:
             log.warning("job has no log; removed its request", extra={"fields": {"stream": work.path}})
 
     async def _give_up(self, work: WorkItem, checkpoint: Checkpoint) -> bool:

@@ -24,7 +24,7 @@ from durable_streams_client.jobs.logs import JSON, find_head, has_ended
 from durable_streams_client.paths import escape_segment
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import DEAD_LETTER_INFIX, JobInfo, is_json
+from durable_streams_client.types import DEAD_LETTER_INFIX, HeadResult, JobInfo, is_json
 
 SUBMISSION_KEY = "$submission"
 """The key in a log's metadata for the digest of its payload, and the ID of the call that has submitted it."""
@@ -93,7 +93,7 @@ class QueuedJob:
         while True:
             head = await find_head(self.log)
             if head is None:  # A worker may be about to remove the request, even if a new log exists by then.
-                raise self._conflict("was deleted, but its request remains until it is cancelled")
+                raise self._conflict("was deleted, but still has a request, which cancel() removes")
             if not is_json(head.content_type):
                 raise self._conflict(f"is a {head.content_type} stream, not a JSON stream")
             if SUBMISSION_KEY in head.metadata:
@@ -120,6 +120,14 @@ class QueuedJob:
     def _conflict(self, problem: str) -> StreamExistsError:
         return StreamExistsError(f"cannot submit the job {self.log.path!r}: it {problem}; use another ID")
 
+    async def _record_payload(self, data: bytes, head: HeadResult) -> None:
+        """Store the digest of a request that another client has created, before that request is removed."""
+        if SUBMISSION_KEY not in head.metadata:
+            metadata = head.metadata | {SUBMISSION_KEY: {"sha256": _compute_digest(data), "id": ""}}
+            # The digest only refuses a reused ID, so a concurrent change or full metadata must not fail the job.
+            with suppress(MetadataVersionMismatchError, StreamNotFoundError, ValueError):
+                await self.log.replace_metadata(metadata, if_match=head.metadata_version)
+
     async def read_failed_payload(self) -> Any:
         """Return the payload of a failed job."""
         status = (await self.log.head()).job.status
@@ -134,11 +142,18 @@ class QueuedJob:
             await self.log.close()
         return await self.clean_up(may_have_letter=True)
 
-    async def clean_up(self, *, may_have_letter: bool) -> JobInfo | None:
-        """Apply the retention time to a job that has ended, and remove what it no longer needs."""
+    async def clean_up(self, *, may_have_letter: bool, data: bytes = b"") -> JobInfo | None:
+        """Apply the retention time to a job that has ended, and remove what it no longer needs.
+
+        Args:
+            may_have_letter: Whether a worker may have written a dead letter.
+            data: The request's data, if the caller has it.
+        """
         head = await find_head(self.log)
         if not has_ended(head):  # The ID belongs to a new job.
             return None
+        if head is not None and data:
+            await self._record_payload(data, head)
         is_failed = head is not None and head.job.status == "failed"
         if self._retention_s is not None:
             await self._expire([self._letters, self.request] if is_failed else [], self._retention_s)

@@ -186,3 +186,16 @@ async def test_keep_wins_while_a_worker_sets_the_expiry():
         await asyncio.sleep(200)
         assert kept
         assert await jobs.list_streams("a") == EVERYTHING
+
+
+async def test_payload_of_another_client_is_compared_after_its_end():
+    async with running_queue() as jobs:
+        jobs.add_worker()
+        await asyncio.sleep(1)
+        await jobs.queue.log("t", "a").create()
+        await jobs.client.stream("q/requests/t/a").create(content_type="application/json", body=[0], closed=True)
+        await asyncio.sleep(5)
+        submission = await jobs.submit("a", 0)
+        assert (submission.existed, submission.status) == (True, "completed")
+        with pytest.raises(StreamExistsError, match="another payload"):
+            await jobs.submit("a", 1)
