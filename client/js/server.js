@@ -13,6 +13,7 @@ export { getTenantUsage } from "./server/usage.js";
 /** @typedef {import("./server/subscriptions/attempts.js").Checkpoint} Checkpoint */
 /** @typedef {import("./server/subscriptions/attempts.js").PendingStream} PendingStream */
 /** @typedef {import("./server/subscriptions/attempts.js").WorkItem} WorkItem */
+/** @typedef {import("./server/subscriptions/batches.js").Messages} Messages */
 /** @typedef {import("./server/subscriptions/options.js").Handler} Handler */
 /** @typedef {import("./server/subscriptions/options.js").WorkOptions} WorkOptions */
 /** @typedef {import("./server/cluster.js").ClusterOptions} ClusterOptions */

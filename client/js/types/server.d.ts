@@ -11,6 +11,7 @@ export type Generate = import("./server/answer-writer.js").Generate;
 export type Checkpoint = import("./server/subscriptions/attempts.js").Checkpoint;
 export type PendingStream = import("./server/subscriptions/attempts.js").PendingStream;
 export type WorkItem = import("./server/subscriptions/attempts.js").WorkItem;
+export type Messages = import("./server/subscriptions/batches.js").Messages;
 export type Handler = import("./server/subscriptions/options.js").Handler;
 export type WorkOptions = import("./server/subscriptions/options.js").WorkOptions;
 export type ClusterOptions = import("./server/cluster.js").ClusterOptions;
@@ -25,6 +26,7 @@ export type WorkerOptions = import("./server/subscriptions/worker.js").WorkerOpt
 /** @typedef {import("./server/subscriptions/attempts.js").Checkpoint} Checkpoint */
 /** @typedef {import("./server/subscriptions/attempts.js").PendingStream} PendingStream */
 /** @typedef {import("./server/subscriptions/attempts.js").WorkItem} WorkItem */
+/** @typedef {import("./server/subscriptions/batches.js").Messages} Messages */
 /** @typedef {import("./server/subscriptions/options.js").Handler} Handler */
 /** @typedef {import("./server/subscriptions/options.js").WorkOptions} WorkOptions */
 /** @typedef {import("./server/cluster.js").ClusterOptions} ClusterOptions */

@@ -76,7 +76,7 @@ async def test_delivers_no_append_that_was_read_before_a_deletion(first_size):
         seen = []
         async with open_worker(pool, 100) as worker:
             async for work in worker:
-                await asyncio.sleep(1)
+                await asyncio.sleep(0.01)  # The next batch is read.
                 if not seen:
                     await stream.delete()
                 seen += work.json()
