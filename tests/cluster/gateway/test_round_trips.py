@@ -96,6 +96,7 @@ CLUSTER_ERRORS: Mapping[type, st.SearchStrategy[ClusterError]] = {
         errors.DataLoss,
         errors.ShuttingDown,
         errors.UnknownFormat,
+        errors.UpgradeIncomplete,
         errors.WrongShard,
         errors.OutcomeUnknown,
         errors.StorageError,
