@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client import sync
+from durable_streams_client import Submission, sync
 from durable_streams_client._blocking.loop_thread import LoopThread
 from durable_streams_client._internal import threads
 from durable_streams_client._internal.threads import ThreadFuture
@@ -39,14 +39,19 @@ FACTORIES: dict[type, Callable[[sync.Client], object]] = {
     sync.Subscription: lambda client: client.subscription("s"),
     sync.Claim: lambda client: sync.Claim(client.loop, Claim(client.inner.session, GRANT)),
     sync.Worker: lambda client: client.subscription("s").worker(),
+    sync.JobQueue: lambda client: client.job_queue("q"),
+    sync.Submission: lambda client: sync.Submission(client.loop, Submission(None, "pending", existed=False)),
     state_sync.StreamDB: lambda client: state_sync.StreamDB(client.stream("s"), StateSchema),
 }
 LOCAL_METHODS = {
     "Client.__enter__",
+    "Client.job_queue",
     "Client.stream",
     "Client.subscription",
     "Client.worker",
     "Consumer.__enter__",
+    "JobQueue.drain",
+    "JobQueue.log",
     "Stream.consume",
     "Subscription.worker",
     "Worker.drain",
@@ -82,7 +87,8 @@ def test_asynchronous_exception_interrupts_method(cls: type, name: str) -> None:
     with sync.Client("http://127.0.0.1:1") as client:
         method = getattr(FACTORIES[cls](client), name)
         required = [each for each in inspect.signature(method).parameters.values() if each.default is each.empty]
-        arguments = [None for each in required if each.kind is each.POSITIONAL_OR_KEYWORD]
+        names = [each.name for each in required if each.kind is each.POSITIONAL_OR_KEYWORD]
+        arguments = [print if name == "handler" else None for name in names]
         keywords = {each.name: None for each in required if each.kind is each.KEYWORD_ONLY}
 
         def call() -> None:

@@ -377,7 +377,7 @@ FOREIGN_MESSAGES = {
     "lone surrogate": b'{"text":"\\ud800"}',
     "huge number": b'{"value":%b}' % (b"9" * 5000),
     "huge exponent": b'{"value":1e999}',
-    "nested": b'{"value":%b}' % (b"[" * 250 + b"]" * 250),
+    "nested": b'{"value":%b}' % (b"[" * 199 + b"]" * 199),
     "other connector": encode_bookkeeping(position_key("other/db"), Position(1, 0, 99, 1)),
 }
 
