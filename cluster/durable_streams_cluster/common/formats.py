@@ -262,4 +262,5 @@ def _check_dataclasses(untyped: Any, value: Any) -> None:
     elif isinstance(value, list | tuple):
         children = zip(untyped, value, strict=False)
     for untyped_child, child in children:
-        _check_dataclasses(untyped_child, child)
+        if isinstance(untyped_child, dict | list):
+            _check_dataclasses(untyped_child, child)

@@ -43,6 +43,8 @@ class CheckedAcks:
     statuses: dict[StreamAck, OffsetStatus | None] = field(default_factory=dict)
     unavailable: set[str] = field(default_factory=set)
     """The paths whose offsets could not be checked."""
+    applied_index: int = -1
+    """The index that this replica had applied at the start of the check."""
 
 
 class Cursors:
@@ -81,7 +83,7 @@ class Cursors:
 
     async def check_available(self, name: str, acks: Sequence[StreamAck], timeout_s: float) -> CheckedAcks:
         """Like ``check``, but leave out a shard that fails, or another shard that exceeds ``timeout_s``."""
-        result = CheckedAcks()
+        result = CheckedAcks(applied_index=self._group.view.applied.index)
 
         async def check_shard(group: list[StreamAck]) -> None:
             try:
@@ -141,8 +143,8 @@ class Cursors:
             if ack not in checked.statuses:
                 continue  # The offset was the stored cursor, which has advanced since.
             status = checked.statuses[ack]
-            if path not in checked.remote:
-                # This replica may have applied more since the check. Data that is in the bucket cannot have changed.
+            if path not in checked.remote and checked.applied_index != self._group.view.applied.index:
+                # This replica has applied more since the check. Data that is in the bucket cannot have changed.
                 try:
                     status = self._catalog.classify_local(path, offset)
                 except BlockMissing:
