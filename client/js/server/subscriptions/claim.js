@@ -102,8 +102,10 @@ export class Claim {
    */
   store(ack) {
     this.#unsent.set(ack.path, ack);
+    const { promise, resolve } = Promise.withResolvers();
+    this.#waiters.set(ack.path, resolve);
     this.#schedule();
-    return new Promise((resolve) => this.#waiters.set(ack.path, resolve));
+    return promise;
   }
 
   /**
@@ -129,8 +131,8 @@ export class Claim {
     if (this.#isSending) return;
     this.#isSending = true;
     while (this.#isDue) {
-      // Slots that finish together share one write. A timer takes a millisecond, so a single slot does not wait for it.
-      await (this.served.size + this.#takers.length > 1 ? sleep(0) : undefined);
+      // Slots that finish together share one write. A timer takes a millisecond, so skip it if they are all waiting.
+      if (this.#waiters.size === 0 || this.#waiters.size < this.served.size) await sleep(0);
       this.#isDue = false;
       const takers = this.#takers.splice(0);
       const eligible = this.isLost ? [] : takers;
