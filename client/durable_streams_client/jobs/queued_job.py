@@ -3,7 +3,7 @@
 The log is created before the request. The request is removed only after the log has ended, and after every other step,
 so a worker repeats those steps until they are done. A failed job keeps its request and its dead letter.
 
-A request is a closed stream with one message, the payload. Nobody can therefore add a message that would not run.
+A request is a closed stream with one message, the payload. A replay, which would not run, therefore fails.
 """
 
 import hashlib

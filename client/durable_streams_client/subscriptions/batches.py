@@ -31,7 +31,7 @@ class Batch:
     """Consecutive messages of one stream."""
 
     first: Page
-    """Those of the first append, with one body per message."""
+    """The messages from the first append, with one body per message."""
     index: int
     """The position of the first message in its append."""
     rest: Appends | None

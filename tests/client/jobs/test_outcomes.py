@@ -1,4 +1,4 @@
-"""How the jobs of a queue end, with a real node in virtual time."""
+"""The outcomes of a queue's jobs, with a real node in virtual time."""
 
 import asyncio
 

@@ -88,6 +88,9 @@ async def test_selects_range(query: str, body: str, start: int | None, flags: st
         ("tail=1&before=now", "before must be an offset"),
         (f"tail=1&before={at(6)}", "before is not an offset of this stream"),
         ("limit=1&view=state", "limit cannot be combined with view"),
+        ("tail=1&view=batch", "tail cannot be combined with view"),
+        ("limit=0&view=batch", "limit must be"),
+        ("max_bytes=-1&view=batch", "max_bytes must be"),
     ],
     ids=lambda text: text[:40],
 )

@@ -236,6 +236,7 @@ HTTP: Mapping[str, Row] = {
         multiplexed("streams", "../yjs/{t}/docs/d?awareness=a"), "read", [LIVE_READS], awareness
     ),
     "view.appends": Row(http("GET /v1/stream/{t}/json?view=appends"), "read", setup=json_stream),
+    "view.batch": Row(http("GET /v1/stream/{t}/json?view=batch"), "read", setup=json_stream),
     "view.state": Row(http("GET /v1/stream/{t}/json?view=state"), "read", setup=json_stream),
     "yjs.document.put": Row(document, "create", CREATES),
     "yjs.document.post": Row(lambda t: t.http(f"POST {DOCUMENT}", content=t.update), "append", APPENDS, document),
