@@ -92,7 +92,7 @@ def test_run_prints_all_output_of_a_cancelled_command(path):
 
 
 def test_stalled_reader_delays_neither_cleanup_nor_exit(path):
-    script = "trap 'seq 300000; echo clean >&2; exit' TERM; yes & : >ready; wait"
+    script = "trap 'seq 300000; echo clean >&2; exit' TERM; sleep 600 & seq 30000; : >ready; wait"
     with cancel_job(path, script, grace="10m") as runner:
         assert runner.wait(TIMEOUT_S) == 1
         assert runner.stderr.readline() == b"clean\n"

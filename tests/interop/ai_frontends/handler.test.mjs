@@ -129,7 +129,7 @@ test("the live list reports a title, the start and the end of an answer, and a d
 });
 
 test("an idle tab does not poll while it is hidden", async (t) => {
-  const history = { messages: [], path: "chat", offset: "0", lastResponseId: "", responseId: "" };
+  const history = { messages: [], requestIds: [], path: "chat", offset: "0", lastResponseId: "", responseId: "" };
   let checkCount = 0;
   globalThis.document = {
     get hidden() {

@@ -52,6 +52,7 @@ createInterface({ input: process.stdin }).on("line", (line) => {
   }
 });
 
+report("ready");
 try {
   await runWorkerPool(new Cluster({ url: urls.split(",") }), wakeStream, handlers[options.handler], {
     concurrency: options.concurrency,

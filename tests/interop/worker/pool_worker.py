@@ -83,6 +83,7 @@ async def main(targets, wake_stream, options):
     async with Client(targets) as client:
         worker = client.worker(wake_stream, retry=retry)
         commands = asyncio.create_task(obey(kinds.runs, worker, options["drain_s"]))
+        report("ready")
         try:
             async with worker:
                 await worker.run(getattr(kinds, options["handler"]), concurrency=options["concurrency"])

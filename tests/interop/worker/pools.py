@@ -38,6 +38,7 @@ class Pools:
         starts: Every run that has started.
         running: The runs in progress by path, oldest first.
         finished: The paths of the runs that the test has ended.
+        ready_count: The number of workers whose program has started.
         events: The other reports of the workers, such as warnings.
     """
 
@@ -52,6 +53,7 @@ class Pools:
         self.starts: list[Run] = []
         self.running: dict[str, Run] = {}
         self.finished: set[str] = set()
+        self.ready_count = 0
         self.events: list[str] = []
 
     async def subscribe(self, *tenants: str, pattern: str = "*", **options) -> None:
@@ -144,6 +146,8 @@ class Pools:
                 self.starts.append(self.running[path])
             elif event == "end":
                 self.running.pop(path, None)
+            elif event == "ready":
+                self.ready_count += 1
             else:
                 self.events.append(event)
             self._changed.set()

@@ -100,6 +100,7 @@ async def test_worker_gives_up_all_backlogs_but_one(open_pools):
             await replace_run(next(iter(pools.running)))
         await pools.add_worker(6)
         await pools.add_worker(6)
+        await pools.wait_until(lambda: pools.ready_count == 3)  # Otherwise, the first worker could use up a backlog.
         while len(pools.running) < 18:
             assert len(pools.finished) < 100
             await pools.wait_until(lambda: list_mixed_runs() or len(pools.running) == 18)
