@@ -119,10 +119,14 @@ export class ClientState {
    * Show messages while the page's request waits. This also ends the status "error", which an earlier failure can set
    * during `onResponse`. If a request ends with that status, TanStack AI discards its queue.
    * @param {Message[]} messages
+   * @param {boolean} isInherited Whether an earlier client has sent the request.
    */
-  *showDuringRequest(messages) {
+  *showDuringRequest(messages, isInherited) {
     yield* this.abandon();
     yield* emptyAnswer(INTERMEDIATE);
+    // A new client is not loading, so this run shows that the chat is busy. The next history ends it. It precedes the
+    // snapshot, so that this history also ends the status "streaming" if the answer is complete by then.
+    if (isInherited) yield { type: "RUN_STARTED", runId: `waiting-${Math.random()}` };
     yield* this.replaceMessages(messages);
   }
 

@@ -546,9 +546,8 @@ export class Session {
     if (this.#display.hasHistory && questions.every(({ id }) => this.#display.has(id))) return;
     const { messages } = await this.#loadHistory(signal);
     const storedIds = new Set(messages.map(({ id }) => id));
-    yield* this.#client.showDuringRequest([...messages, ...waiting.filter(({ id }) => !storedIds.has(id))]);
-    // A new client is not loading, so this run shows that the chat is busy. The next history ends it.
-    if (this.#isInherited) yield { type: "RUN_STARTED", runId: `waiting-${Math.random()}` };
+    const shown = [...messages, ...waiting.filter(({ id }) => !storedIds.has(id))];
+    yield* this.#client.showDuringRequest(shown, this.#isInherited);
   }
 
   /**

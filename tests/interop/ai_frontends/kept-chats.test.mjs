@@ -266,6 +266,21 @@ for (const [mode, wrapper] of Object.entries({ "with StrictMode": StrictMode, "w
     await team.waitUntilIdle([...ANNS_TURN, ...questions, "An answer"]);
   });
 
+  test(`a returning member's status ends although the answer is complete in the next history, ${mode}`, async (t) => {
+    const team = await leaveDuringWait(t, wrapper);
+    await team.visit();
+    await eventually(() => assert.deepEqual(textOf(team.chat.messages), [...ANNS_TURN, "my text"]));
+    const completed = Promise.withResolvers();
+    team.network = async (init, send) => {
+      if (init.method !== "POST" && team.statuses.at(-1) !== 423) await completed.promise;
+      return send();
+    };
+    await team.stopAsAnn();
+    await eventually(async () => assert.equal(textOf((await team.requestAsAnn("GET")).messages).at(-1), "An answer"));
+    completed.resolve();
+    await team.waitUntilIdle([...ANNS_TURN, "my text", "An answer"]);
+  });
+
   test(`further questions stay unsent with the first one, ${mode}`, async (t) => {
     const team = await startWait(t, wrapper);
     team.chat.sendMessage("second text");
