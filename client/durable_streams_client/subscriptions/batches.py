@@ -9,9 +9,12 @@ The batch               Next batches
 Raises or times out     Half of the suspects, so the search takes a logarithmic number of calls
 Loses its worker        Single messages, so the search kills no further worker
 ======================  ==========================================================================
+
+A running batch is stored as a narrowing whose limit is its size, so the next worker can tell it from a single message.
 """
 
 import json
+import re
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -24,6 +27,7 @@ from durable_streams_client.types import NO_NARROWING, Appends, Narrowing, Offse
 
 MAX_BATCH_SIZE = 10_000
 """The server's limit for the messages of one read."""
+_POSITION = re.compile(r"(?:[0-9]{16}_[0-9]{16}_[0-9]{10})?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +53,8 @@ class Batch:
 
     def after(self, position: str) -> Page:
         """Return the messages whose position is greater."""
+        if not (isinstance(position, str) and _POSITION.fullmatch(position)):
+            raise ValueError(f"invalid position {position!r}: expected that of a work item, or an empty string")
         if position < _format_position(self.first.next_offset, self.index):
             return self.page
         return replace(self.page, bodies=tuple(body for own, body in self._iter_messages() if own > position))

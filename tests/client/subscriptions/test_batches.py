@@ -30,7 +30,7 @@ async def test_iteration_costs_one_exchange_per_batch_and_waits_for_none():
         async with open_worker(pool, 100) as worker:
             batches = [work.json() async for work in worker]
         assert batches == [list(range(100)), list(range(100, 200)), list(range(200, 250))]
-        assert sum(bool(request.acks) for request in requests) == 3
+        assert sum(bool(request.acks) for request in requests) == 4  # The first one stores the first batch's size.
 
 
 async def test_next_batch_is_read_while_the_handler_runs():
@@ -88,3 +88,13 @@ async def test_invalid_size_is_refused(batch_size):
     async with running_pool() as pool:
         with pytest.raises(ValueError, match="batch_size"):
             open_worker(pool, batch_size)
+
+
+@pytest.mark.parametrize("position", ["garbage", None, "0000000000000000_0000000000000001"])
+async def test_invalid_position_omits_no_message_silently(position):
+    async with running_pool() as pool:
+        await fill(pool, 2)
+        async with open_worker(pool, 2) as worker:
+            work = await anext(worker)
+            with pytest.raises(ValueError, match="invalid position"):
+                work.after(position)

@@ -8,10 +8,11 @@ let callCount = 0;
 async function handle(work) {
   const batch = options.committed ? work.after(options.committed) : work;
   const messages = options.is_json ? batch.json() : batch.messages().map((data) => new TextDecoder().decode(data));
-  const failed = callCount++ < options.failing_calls || messages.includes("raise") || messages.includes("kill");
+  const kills = options.is_killing && messages.includes("kill");
+  const failed = callCount++ < options.failing_calls || messages.includes("raise") || kills;
   const report = { messages, position: work.position, attempt: work.attempt, failed };
   await new Promise((resolve) => process.stdout.write(`${JSON.stringify(report)}\n`, resolve));
-  if (messages.includes("kill")) process.kill(process.pid, "SIGKILL");
+  if (kills) process.kill(process.pid, "SIGKILL");
   if (failed) throw new Error("bad batch");
 }
 

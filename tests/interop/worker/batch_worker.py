@@ -20,10 +20,11 @@ async def main(target, subscription, options):
     def handle(work):
         page = work.after(options["committed"]) if options["committed"] else work.page
         messages = page.json() if page.is_json else [body.decode() for body in page.bodies]
-        is_failing = next(calls) < options["failing_calls"] or "raise" in messages or "kill" in messages
+        kills = options["is_killing"] and "kill" in messages
+        is_failing = next(calls) < options["failing_calls"] or "raise" in messages or kills
         report = {"messages": messages, "position": work.position, "attempt": work.attempt, "failed": is_failing}
         print(json.dumps(report), flush=True)
-        if "kill" in messages:
+        if kills:
             os.kill(os.getpid(), signal.SIGKILL)
         if is_failing:
             raise ValueError("bad batch")

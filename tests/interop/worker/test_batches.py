@@ -30,6 +30,8 @@ class Options(NamedTuple):
     committed: str = ""
     """The position up to which the handler omits messages."""
     is_json: bool = True
+    is_killing: bool = True
+    """Whether the message ``kill`` kills the worker."""
 
 
 class Backlog:
@@ -64,6 +66,10 @@ class Backlog:
                 assert time.monotonic() < deadline_s
             output.seek(0)
             return [json.loads(line) for line in output]
+
+    def crash_once(self):
+        arguments = [*self._command, self.name, json.dumps(Options()._asdict())]
+        assert subprocess.run(arguments, capture_output=True, timeout=TIMEOUT_S, check=False).returncode < 0
 
     def read_dead_letters(self):
         letters = self.client.stream(f"{self.stream.path}.dead-letters/{self.name}").read_all().json()
@@ -175,3 +181,13 @@ def test_killing_message_is_the_only_dead_letter_and_kills_one_more_worker(backl
     assert {batch["attempt"] for batch in batches if not batch["failed"]} == {1}
     assert backlog.crash_count == crash_count
     assert len(batches[-1]["messages"]) > 1 or batch_size == 1
+
+
+@pytest.mark.parametrize("batch_size", [1, 2, 1000])
+def test_successor_of_any_size_processes_only_the_lost_batch_singly(backlog, batch_size):
+    backlog.fill([0, 1, 2, "kill"])
+    backlog.crash_once()
+    backlog.fill(list(range(10, 20)))
+    batches = backlog.drain(batch_size=batch_size, failing_calls=1, is_killing=False)
+    assert [(batch["messages"], batch["attempt"]) for batch in batches[:2]] == [([0], 1), ([0], 2)]
+    assert [len(batch["messages"]) for batch in batches[1:6]] == [1, 1, 1, 1, min(batch_size, 10)]

@@ -42,7 +42,7 @@ export const NO_CHECKPOINT = { checksum: 0, processed: 0, failures: 0, error: ""
  * @property {string} subscription The subscription's ID.
  * @property {string} path The stream's path.
  * @property {Uint8Array} data The message. With `batchSize`, a JSON array of the messages, or their concatenation.
- * @property {() => any} json Parses the message. With `batchSize`, it always returns an array of the messages.
+ * @property {() => any} json Parses the message. With any `batchSize`, even 1, it returns an array of the messages.
  * @property {() => Uint8Array[]} messages Returns each message, which is an append unless the stream holds JSON.
  * @property {string} position A value for the last message that increases with each message of the path.
  * @property {(position: string) => import("./batches.js").Messages} after Omits the messages up to the `position` of an
@@ -100,17 +100,18 @@ export class StreamAttempts {
     this.#offset = (unsent ?? grant).offset;
     this.#checkpoint = (unsent ?? grant).checkpoint;
     this.#reader = new AppendReader(pool, stream);
-    this.#narrowing = (this.#batchSize > 1 && (unsent ?? grant).narrowing) || NO_NARROWING;
+    this.#narrowing = (unsent ?? grant).narrowing ?? NO_NARROWING;
     this.#backoffMs = unsent?.retry_after_ms ?? 0;
     this.#isStartStored = grant.is_started && !unsent;
     this.#isRunning = grant.is_started || grant.checkpoint.running;
-    if (this.#checkpoint.running && this.#maxMessages > 1) {
-      this.#narrowing = { suspects: this.#narrowing.suspects || this.#batchSize, limit: 1 };
+    if (this.#checkpoint.running && this.#narrowing.limit > 1) {
+      this.#narrowing = { suspects: this.#narrowing.suspects, limit: 1 };
       this.#update({ running: false });
     } else if (this.#checkpoint.running) {
       const isCounted = this.mustRunAlone || this.#checkpoint.failures < this.#isolationFailures;
       this.#update({ running: false, failures: this.#checkpoint.failures + Number(isCounted), error: WORKER_LOST });
     }
+    if (this.#batchSize === 1) this.#narrowing = NO_NARROWING;
     // An expiry during a long attempt would delete the stream's unprocessed messages.
     keepAlive(pool.cluster, grant.path, this.#closing.promise).catch((error) => {
       stream.warn("cannot renew the TTL of a stream", error);
@@ -166,6 +167,11 @@ export class StreamAttempts {
       await this.#deadLetter(append, batch);
     } else {
       if (this.#narrowing.suspects === 0) this.#reader.prefetch(batch.nextOffset);
+      if (this.#narrowing.suspects === 0 && batch.count > 1) {
+        // The next worker must know the size, which a grant has not stored.
+        this.#narrowing = { suspects: batch.count, limit: batch.count };
+        this.#isStartStored = false;
+      }
       if (!this.#isStartStored && !(await this.#storeStart(batch))) return false;
       this.#reader.isBuffered = false; // The rest of the append is delivered even if the stream is deleted.
       return this.hasWork;

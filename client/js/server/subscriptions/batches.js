@@ -7,6 +7,8 @@
 //   The batch             Next batches
 //   Throws or times out   Half of the suspects, so the search takes a logarithmic number of calls
 //   Loses its worker      Single messages, so the search kills no further worker
+//
+// A running batch is stored as a narrowing whose limit is its size, so the next worker can tell it from a single message.
 import { joinMessages } from "./append-page.js";
 import { parseJson } from "./requests.js";
 
@@ -24,6 +26,7 @@ import { parseJson } from "./requests.js";
 
 export const NO_NARROWING = { suspects: 0, limit: 0 };
 const INDEX_DIGITS = 10;
+const POSITION = /^(\d{16}_\d{16}_\d{10})?$/;
 
 /** The largest batch within the limits. It has at least one message, unless the first append has no further one. */
 export class Batch {
@@ -68,6 +71,9 @@ export class Batch {
    * @returns {Messages}
    */
   after(position) {
+    if (!POSITION.test(position)) {
+      throw new TypeError(`invalid position ${position}: expected that of a work item, or an empty string`);
+    }
     const { isJson, nextOffset } = this.#first;
     const messages = () => this.#listAfter(position);
     const ranges = position < formatPosition(nextOffset, this.#index) ? this.#listRanges() : messages();

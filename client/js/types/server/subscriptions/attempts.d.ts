@@ -20,7 +20,7 @@ export type WorkItem = {
      */
     data: Uint8Array;
     /**
-     * Parses the message. With `batchSize`, it always returns an array of the messages.
+     * Parses the message. With any `batchSize`, even 1, it returns an array of the messages.
      */
     json: () => any;
     /**
@@ -79,7 +79,7 @@ export type PendingStream = {
  * @property {string} subscription The subscription's ID.
  * @property {string} path The stream's path.
  * @property {Uint8Array} data The message. With `batchSize`, a JSON array of the messages, or their concatenation.
- * @property {() => any} json Parses the message. With `batchSize`, it always returns an array of the messages.
+ * @property {() => any} json Parses the message. With any `batchSize`, even 1, it returns an array of the messages.
  * @property {() => Uint8Array[]} messages Returns each message, which is an append unless the stream holds JSON.
  * @property {string} position A value for the last message that increases with each message of the path.
  * @property {(position: string) => import("./batches.js").Messages} after Omits the messages up to the `position` of an
