@@ -129,7 +129,8 @@ async def test_no_stream_is_in_two_living_workers_or_lost(deployment: Deployment
                 faults = tasks.create_task(inject_faults())
                 for path in paths:
                     tasks.create_task(produce(client, path, faults))
-            while (await subscription.read()).pending:  # noqa: ASYNC110
+            # The backlog is truncated while a shard has not reported its streams.
+            while (info := await subscription.read()).pending or info.backlog.truncated:  # noqa: ASYNC110
                 await asyncio.sleep(0.5)
         assert sum(worker.running for worker in workers) == len(workers) - 2, "only the killed workers have exited"
 
