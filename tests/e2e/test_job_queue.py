@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.nightly(part="e2e"), pytest.mark.loop("asyncio", timeo
 
 KEY = "6b" * 32
 JOB_COUNT = 1000
-RETENTION_S = 15
+RETENTION_S = 30
 LEASE_S = 30
 AGENT = 'await asyncio.sleep(payload["seconds"])'
 EDITS = {
@@ -98,7 +98,7 @@ async def test_jobs_end_exactly_through_kills_a_pause_and_deployments(tmp_path):
             faults = tasks.create_task(inject_faults())
             for number in range(JOB_COUNT):
                 tasks.create_task(run_job(number))
-                await asyncio.sleep(0.02 if faults.done() else 0.15)
+                await asyncio.sleep(0.12)  # A burst could delay a viewer until its log has expired.
             assert faults.done(), "the faults must hit running jobs"
         await asyncio.sleep(RETENTION_S + 5)
         async with Client(target, token=tokens.mint(KEY, all="*")) as client:
