@@ -180,7 +180,7 @@ def test_killing_message_is_the_only_dead_letter_and_kills_one_more_worker(backl
     assert list_processed(batches) == [message for message in messages if message != "kill"]
     assert {batch["attempt"] for batch in batches if not batch["failed"]} == {1}
     assert backlog.crash_count == crash_count
-    assert len(batches[-1]["messages"]) > 1 or batch_size == 1
+    assert len(batches) <= count + 10 or batch_size == 1, "only the lost batch is processed singly"
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 1000])
