@@ -17,6 +17,7 @@ OnMessage = Callable[[str, bytes], None]
 """A function that receives a stream's name and one of its messages."""
 QUEUE = "queue"
 FETCH_MESSAGES = 100
+MAX_FETCH_MESSAGES = 10_000
 
 
 class MessageClient(Protocol):
@@ -37,12 +38,12 @@ class MessageClient(Protocol):
     def follow(self, stream: Any) -> AsyncGenerator[bytes]:
         """Yield a stream's data from its start, in chunks of whole messages."""
 
-    async def create_queue(self) -> None:
+    async def create_queue(self, batch_size: int) -> None:
         """Create a queue of the later messages of all streams."""
         raise NotImplementedError
 
-    async def drain_queue(self, on_message: OnMessage, concurrency: int) -> None:
-        """Process each stream's messages in order. Wait for each acknowledgement before the stream's next message."""
+    async def drain_queue(self, on_message: OnMessage, concurrency: int, batch_size: int) -> None:
+        """Process each stream's messages in order. A crash may repeat ``batch_size`` messages of each."""
         raise NotImplementedError
 
     async def wait(self, acknowledgement: Any) -> None:
@@ -85,14 +86,15 @@ class AsyncioClient(MessageClient):
             async for data in consumer.iter_bytes():
                 yield data
 
-    async def create_queue(self) -> None:
+    async def create_queue(self, batch_size: int) -> None:
         await self._client.subscription(self._prefix).create(f"{self._prefix}/*")
 
-    async def drain_queue(self, on_message: OnMessage, concurrency: int) -> None:
+    async def drain_queue(self, on_message: OnMessage, concurrency: int, batch_size: int) -> None:
         async def handle(work: WorkItem) -> None:
-            on_message(work.path, work.data)
+            for message in work.page.bodies:
+                on_message(work.path, message)
 
-        async with self._client.subscription(self._prefix).worker(idle_s=0) as worker:
+        async with self._client.subscription(self._prefix).worker(idle_s=0, batch_size=batch_size) as worker:
             await worker.run(handle, concurrency=concurrency)
 
 
@@ -190,21 +192,39 @@ class JetStreamClient(MessageClient):
         finally:
             await subscription.unsubscribe()
 
-    async def create_queue(self) -> None:
+    async def create_queue(self, batch_size: int) -> None:
+        policy = "explicit" if batch_size == 1 else "all"
         # A fetch of more than the default of 1,000 unacknowledged messages would wait for its timeout.
-        await self._context.add_consumer(self._prefix, durable_name=QUEUE, ack_policy="explicit", max_ack_pending=-1)
+        await self._context.add_consumer(self._prefix, durable_name=QUEUE, ack_policy=policy, max_ack_pending=-1)
 
-    async def drain_queue(self, on_message: OnMessage, concurrency: int) -> None:
-        async def process(messages: list[Any]) -> None:
-            for message in messages:
-                on_message(message.subject, message.data)
-                await message.ack_sync(timeout=30)
+    async def drain_queue(self, on_message: OnMessage, concurrency: int, batch_size: int) -> None:
+        import nats
 
-        subscription = await self._context.pull_subscribe_bind(QUEUE, self._prefix)
-        remaining = (await subscription.consumer_info()).num_pending
-        while remaining:
-            by_subject = defaultdict(list)
-            for message in await subscription.fetch(min(remaining, FETCH_MESSAGES * concurrency), timeout=30):
-                by_subject[message.subject].append(message)
-                remaining -= 1
-            await asyncio.gather(*map(process, by_subject.values()))
+        info = await self._context.consumer_info(self._prefix, QUEUE)
+        fetch_size = min(MAX_FETCH_MESSAGES, max(FETCH_MESSAGES, batch_size) * concurrency)
+        async with await nats.connect(f"nats://{info.cluster.leader}") as connection:
+            subscription = await connection.jetstream().pull_subscribe_bind(QUEUE, self._prefix)
+            remaining = info.num_pending
+            while remaining:
+                messages = await subscription.fetch(min(remaining, fetch_size), timeout=30)
+                remaining -= len(messages)
+                if batch_size == 1:
+                    await _acknowledge_each(messages, on_message)
+                    continue
+                for message in messages:
+                    on_message(message.subject, message.data)
+                await (messages[-1].ack() if remaining else messages[-1].ack_sync(timeout=30))
+
+
+async def _acknowledge_each(messages: list[Any], on_message: OnMessage) -> None:
+    """Process the subjects concurrently, and wait for each acknowledgement before a subject's next message."""
+
+    async def process(subject_messages: list[Any]) -> None:
+        for message in subject_messages:
+            on_message(message.subject, message.data)
+            await message.ack_sync(timeout=30)
+
+    by_subject = defaultdict(list)
+    for message in messages:
+        by_subject[message.subject].append(message)
+    await asyncio.gather(*map(process, by_subject.values()))

@@ -49,6 +49,7 @@ class Load:
     """The maximum number of messages that a producer has in flight."""
     stored: int
     """The number of messages that ``fill`` stores for ``replay``, or that ``worker`` processes."""
+    batch_size: int = 1
 
 
 def generate_until(deadline: float) -> Iterator[bytes]:
@@ -177,7 +178,7 @@ async def replay(client: MessageClient, load: Load) -> Measurement:
 async def worker(client: MessageClient, load: Load) -> Measurement:
     """Store a backlog in ``writers`` streams, with one append per message, and time the worker that processes it."""
     streams = [await client.open(str(index)) for index in range(load.writers)]
-    await client.create_queue()
+    await client.create_queue(load.batch_size)
     messages = [MESSAGE % number for number in range(max(1, load.stored // load.writers))]
     appends = [(stream, message) for message in messages for stream in streams]
     for start in range(0, len(appends), load.window):
@@ -185,7 +186,7 @@ async def worker(client: MessageClient, load: Load) -> Measurement:
     received: dict[str, list[bytes]] = defaultdict(list)
 
     async def run() -> int:
-        await client.drain_queue(lambda name, message: received[name].append(message), load.writers)
+        await client.drain_queue(lambda name, message: received[name].append(message), load.writers, load.batch_size)
         return len(appends)
 
     result = await _measure(run())

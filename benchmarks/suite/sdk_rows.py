@@ -15,8 +15,8 @@ STORED_MESSAGES = 200_000
 REQUIRED_RATIOS = {"acknowledged": 0.8, "delivered": 1.0}
 """The required rate of the asyncio API over gRPC, relative to the peer's."""
 GOAL_RATIO = 2.0
-BACKLOGS = {1: 1_000, 40: 8_000}
-"""The number of messages in a worker's backlog, by the number of its streams."""
+BACKLOGS = {(1, 1): 1_000, (40, 1): 8_000, (1, 1000): 100_000, (40, 1000): 100_000}
+"""The number of messages in a worker's backlog, by the number of its streams and its batch size."""
 
 
 def _find_targets(testbed: Testbed, name: str) -> list[str]:
@@ -64,12 +64,17 @@ def sdk(testbed: Testbed) -> Iterator[Row]:
 def worker(testbed: Testbed) -> Iterator[Row]:
     """Yield the rate at which a subscription worker and a pull consumer process and acknowledge a backlog."""
 
-    def measure(name: str, streams: int) -> Measurement:
-        stored = testbed.scaled(BACKLOGS[streams])
-        load = Load("worker", uuid.uuid4().hex, testbed.settings.seconds, streams, PRODUCER_WINDOW, stored)
+    def measure(name: str, streams: int, batch_size: int) -> Measurement:
+        stored = testbed.scaled(BACKLOGS[streams, batch_size])
+        load = Load("worker", uuid.uuid4().hex, testbed.settings.seconds, streams, PRODUCER_WINDOW, stored, batch_size)
         return run_load(name, _find_targets(testbed, name), load)
 
-    for streams in BACKLOGS:
+    for streams, batch_size in BACKLOGS:
         source = "one stream" if streams == 1 else f"{streams} streams"
-        trials = testbed.trials(["sdk-grpc", PEER], functools.partial(measure, streams=streams))
-        yield Row(f"worker, {source}", f"A worker with a backlog in {source}", "messages/s", trials, baseline=PEER)
+        targets = []
+        if batch_size > 1:
+            source += f", in batches of {batch_size:,}"
+            targets.append(Target(Bound(GOAL_RATIO, PEER), system="sdk-grpc"))
+        trials = testbed.trials(["sdk-grpc", PEER], functools.partial(measure, streams=streams, batch_size=batch_size))
+        title = f"A worker with a backlog in {source}"
+        yield Row(f"worker, {source}", title, "messages/s", trials, targets, baseline=PEER)
