@@ -201,7 +201,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
 
     async def _call(self, method: _Method, context: _CallContext, *, has_credentials: bool = True) -> Any:
         handler = method.handler
-        if inspect.isasyncgenfunction(handler.stream_stream):
+        if method.yields_responses:
             async for response in handler.stream_stream(context.requests(), context):
                 await self._sender.send(response.ByteSize(), context.write(response))
             return None
@@ -259,6 +259,7 @@ class _Method:
         service, name = path[1:].split("/")
         self.handler = handler
         self.is_large = is_large
+        self.yields_responses = inspect.isasyncgenfunction(handler.stream_stream)
         self.is_public = service in PUBLIC_SERVICES
         self.label = name if service == STREAMS_SERVICE else f"{service.rpartition('.')[2]}.{name}"
         """The metric label."""

@@ -4,6 +4,7 @@ import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import * as server from "durable-streams-cluster/server";
 import { eventually } from "./eventually.mjs";
 
@@ -135,6 +136,64 @@ test("a slow handler does not delay a stream that is created later", async () =>
     await stopped;
   });
   assert.deepEqual(seen, ["slow 1"]);
+});
+
+test("slots with short messages share every exchange", async () => {
+  await subscribe("merged", { shared: true });
+  const paths = ["merged/a", "merged/b", "merged/c"];
+  for (const path of paths) await append(path, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10);
+  const ackCounts = [];
+  async function delayExchanges(target, init) {
+    if (init.method === "POST") {
+      ackCounts.push(JSON.parse(init.body).acks.length);
+      await setTimeout(50);
+    }
+    return fetch(target, init);
+  }
+  let doneCount = 0;
+  async function handle(item, stop) {
+    await setTimeout(5 * paths.indexOf(item.path));
+    if (++doneCount === 30) stop.abort();
+  }
+  await work("merged", handle, { cluster: new server.Cluster({ url, signingKey, fetch: delayExchanges }) });
+  assert.ok(ackCounts.includes(3), `acknowledgements per exchange: ${ackCounts}`);
+});
+
+test("the narrowing of a failed batch survives a handover", async () => {
+  await subscribe("narrow");
+  await append("narrow/a", 1, 2, 3, 4);
+  function fail(_item, stop) {
+    stop.abort();
+    throw new Error("bad batch");
+  }
+  const options = { batchSize: 4, drainTimeoutMs: 5000 };
+  assert.deepEqual(await work("narrow", fail, options), ["1,2,3,4 1"]);
+  assert.deepEqual(await work("narrow", (_item, stop) => stop.abort(), options), ["1,2 1"]);
+});
+
+test("a batch that was read ahead is not delivered after the deletion of its stream", async () => {
+  await subscribe("ahead");
+  for (const number of [1, 2, 3, 4]) await append("ahead/a", number);
+  async function handle(item, stop) {
+    if (item.path === "ahead/b") return stop.abort();
+    await cluster.request("DELETE", "ahead/a");
+    await append("ahead/b", "last");
+  }
+  assert.deepEqual(await work("ahead", handle, { batchSize: 2, concurrency: 1 }), ["1,2 1", "last 1"]);
+});
+
+test("an invalid position omits no message silently", async () => {
+  await subscribe("position");
+  await append("position/a", 1, 2);
+  let batch;
+  function handle(item, stop) {
+    batch = item;
+    stop.abort();
+  }
+  await work("position", handle, { batchSize: 2 });
+  for (const position of ["garbage", null, "0000000000000000_0000000000000001"]) {
+    assert.throws(() => batch.after(position), /invalid position/);
+  }
 });
 
 test("an idle worker is woken by a new message", async () => {

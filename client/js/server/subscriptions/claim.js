@@ -8,6 +8,9 @@ import { isRetryable, PAUSE_MS, REQUEST_TIMEOUT_MS } from "./requests.js";
 const HEARTBEATS_PER_LEASE = 3;
 /** A failed exchange is retried early, because the next attempt may reach another node. */
 const RETRIES_PER_LEASE = 30;
+/** The bounds on the wait for the slots of the previous exchange: a multiple of its duration, and a maximum. */
+const MERGE_WAIT_FACTOR = 2;
+const MAX_MERGE_WAIT_MS = 100;
 const UNAPPLIED_CODES = ["unavailable", "upgrade_incomplete", "quota_exceeded"];
 
 /**
@@ -35,6 +38,10 @@ export class Claim {
   /** The heartbeat and the expiry. They exist for as long as the claim may. */
   #timers = /** @type {number[]} */ ([]);
   #leaseMs = REQUEST_TIMEOUT_MS;
+  /** The paths whose slots have made no request since the latest exchange answered them. */
+  #answered = new Set();
+  #onAllRequests = () => {};
+  #mergeUntilMs = 0;
   #isDue = false;
   #isSending = false;
   /** By path, the streams that slots are serving. */
@@ -101,7 +108,7 @@ export class Claim {
    * @returns {Promise<ExchangeResult | undefined>} The response, unless the stream's signal is aborted first.
    */
   store(ack) {
-    this.#unsent.set(ack.path, ack);
+    this.#record(ack.path, ack);
     const { promise, resolve } = Promise.withResolvers();
     this.#waiters.set(ack.path, resolve);
     this.#schedule();
@@ -115,7 +122,7 @@ export class Claim {
   release(path, ack) {
     this.served.delete(path);
     this.stalled.delete(path);
-    if (ack) this.#unsent.set(path, ack);
+    this.#record(path, ack);
     if (this.#held.has(path)) this.#schedule();
   }
 
@@ -126,13 +133,33 @@ export class Claim {
     this.#waiters.clear();
   }
 
+  /** @type {(path: string, ack?: Ack) => void} */
+  #record(path, ack) {
+    if (ack) this.#unsent.set(path, ack);
+    this.#answered.delete(path);
+    if (this.#answered.size === 0) this.#onAllRequests();
+  }
+
+  /** Let the slots of the previous exchange share the next one too, if their messages are short. */
+  async #waitForRequests() {
+    const waitMs = this.#mergeUntilMs - performance.now();
+    if (this.#answered.size > 0 && waitMs > 0) {
+      const { promise, resolve } = Promise.withResolvers();
+      const timer = setTimeout(resolve, waitMs);
+      this.#onAllRequests = () => resolve(undefined);
+      await promise;
+      clearTimeout(timer);
+    }
+    // A timer takes a millisecond, so skip it if all slots are waiting.
+    if (this.#waiters.size === 0 || this.#waiters.size < this.served.size) await sleep(0);
+  }
+
   async #schedule() {
     this.#isDue = true;
     if (this.#isSending) return;
     this.#isSending = true;
     while (this.#isDue) {
-      // Slots that finish together share one write. A timer takes a millisecond, so skip it if they are all waiting.
-      if (this.#waiters.size === 0 || this.#waiters.size < this.served.size) await sleep(0);
+      await this.#waitForRequests();
       this.#isDue = false;
       const takers = this.#takers.splice(0);
       const eligible = this.isLost ? [] : takers;
@@ -167,6 +194,10 @@ export class Claim {
     }
     this.#held = new Set(keep);
     for (const [index, grant] of result.grants.entries()) takers[index](this.#hold(grant, result.generation));
+    const answered = [...acks, ...result.grants].map((cursor) => cursor.path);
+    this.#answered = new Set(answered.filter((path) => this.served.has(path)));
+    const nowMs = performance.now();
+    this.#mergeUntilMs = nowMs + Math.min(MERGE_WAIT_FACTOR * (nowMs - sentMs), MAX_MERGE_WAIT_MS);
     this.#isDue ||= !this.isSettled;
     this.#leaseMs = result.lease_ttl_ms;
     this.#stopTimers();

@@ -197,7 +197,7 @@ export class Pool {
   #openClaim(id) {
     const review = () => {
       if (claim.isUnused && this.#claims.get(id) === claim) this.#claims.delete(id);
-      if (claim.served.size === 0) this.#backlogs.delete(id);
+      if (!claim.isActive) this.#backlogs.delete(id);
       this.#notify();
     };
     const exchange = this.#exchange.bind(this);
