@@ -54,6 +54,17 @@ class MessageCounter:
 
     def take(self, record: Record) -> Generator[None, None, Record]:
         """Count the record's appends, and return the record up to the append that reaches the count."""
+        wanted = self.remaining
+        append_count = len(record.boundaries) + 1
+        # Only the last record of a page is cut, so first count the record as a whole.
+        if append_count < wanted and not self._is_json:
+            self.remaining -= append_count
+            return record
+        if 1 < append_count < wanted:
+            yield from self.count(Record(record.end, b",".join(record.appends)))
+            if self.remaining > 0:
+                return record
+            self.remaining = wanted
         for append in split_record(record):
             yield from self.count(append)
             if self.remaining <= 0:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, ReadStart, Since, Tail
 from durable_streams_cluster.service import seeker
+from durable_streams_cluster.service.scan import run_slices
 from durable_streams_cluster.storage import codecs
 from durable_streams_cluster.streams import seek
 from durable_streams_cluster.streams.commands import Append, Compact, CompactedRecord, Delete, Fork, Trim
@@ -211,6 +212,24 @@ def test_counting_yields_within_a_large_json_append() -> None:
     body = b"[%b0],1" % (b"0," * 500_000)
     assert len(list(counter.count(Record(len(body), body)))) >= 10
     assert counter.remaining == 8
+
+
+@pytest.mark.parametrize(
+    ("is_json", "limit", "body", "remaining"),
+    [
+        (False, 2, b'1,2"a,b"', 0),
+        (False, 3, b'1,2"a,b"3,4', 0),
+        (False, 4, b'1,2"a,b"3,4', 1),
+        (True, 3, b'1,2"a,b"', 0),
+        (True, 4, b'1,2"a,b"3,4', 0),
+        (True, 5, b'1,2"a,b"3,4', 0),
+        (True, 7, b'1,2"a,b"3,4', 2),
+    ],
+)
+async def test_counter_cuts_a_record_after_the_append_that_reaches_the_limit(is_json, limit, body, remaining) -> None:
+    counter = seek.MessageCounter(limit, is_json=is_json)
+    taken = await run_slices(counter.take(Record(11, b'1,2"a,b"3,4', (3, 8))), lambda: True)
+    assert (taken.body, counter.remaining) == (body, remaining)
 
 
 async def test_backward_page_does_not_count_an_append_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
