@@ -86,7 +86,8 @@ def cut_batch(append: Page, index: int, following: Appends | None, max_messages:
     room = max_messages - len(messages)
     if following is not None and messages and end_index == len(append.bodies):
         append_count = count_fitting(following.sizes[:room], max_bytes - sum(map(len, messages)))
-        counts = _count_messages(replace(following.page, bodies=following.page.bodies[:append_count]))
+        counts = [1] * min(following.single_count, append_count)
+        counts += _count_messages(replace(following.page, bodies=following.page.bodies[len(counts) : append_count]))
         counts = counts[: count_fitting(counts, room)]
         if counts:
             rest = slice_appends(following, 0, len(counts))
@@ -124,7 +125,7 @@ def slice_appends(appends: Appends, start: int, stop: int) -> Appends:
         lag_bytes=lag_bytes,
         after_cr=after_cr,
     )
-    return Appends(page, sizes)
+    return Appends(page, sizes, max(0, min(appends.single_count, stop) - start))
 
 
 def narrow_after_failure(batch: Batch) -> Narrowing:

@@ -11,16 +11,17 @@ from dataclasses import replace
 from durable_streams_client._internal.offsets import count_bytes_between, is_same_generation
 from durable_streams_client._internal.tasks import discard_exception
 from durable_streams_client.errors import DurableStreamError, RetentionGoneError, StreamNotFoundError
-from durable_streams_client.streams.keep_alive import KeepAlive
+from durable_streams_client.streams.keep_alive import MIN_INTERVAL_S, RECHECK_INTERVAL_S, KeepAlive
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.subscriptions.batches import count_fitting, slice_appends
+from durable_streams_client.subscriptions.batches import MAX_BATCH_SIZE, count_fitting, slice_appends
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, Appends, Offset, Page, ReadBounds, StreamGrant
 
 MIN_APPENDS = 4
 """Without batches, fewer appends are read one by one."""
-MAX_MESSAGES = 100
-"""The size of a read, unless a batch is larger."""
+BATCHES_PER_READ = 2
+MIN_READ_MESSAGES = 100
+"""The size of a read ahead, unless its batches are larger."""
 TIMEOUT_S = 2.0
 """The time limit of a request whose failure the next ordinary read deals with."""
 
@@ -74,7 +75,8 @@ class AppendReader:
         self._last_append_bytes = sum(map(len, page.bodies))
         if self._keep_alive is None:
             self._keep_alive = KeepAlive(self._stream, page.ttl_s)
-            self._keep_alive.start()
+            has_no_ttl = page.stream_id and page.ttl_s is None  # A page from HTTP has neither field.
+            self._keep_alive.start(RECHECK_INTERVAL_S if has_no_ttl else MIN_INTERVAL_S)
         return page
 
     def peek(self, offset: Offset) -> Appends | None:
@@ -88,7 +90,8 @@ class AppendReader:
         """Start the read for the batch at an offset, unless the buffer can fill it."""
         index = self._find(offset)
         if self._buffer is not None and index is not None:
-            is_filled = len(self._buffer.sizes) - index >= self.batch_size
+            count = len(self._buffer.sizes)
+            is_filled = count - index >= min(self.batch_size, count // BATCHES_PER_READ)
             if is_filled or self._buffer.page.next_offset >= self._tail:
                 return
         if self._may_read_ahead(offset) and (self._next_read is None or self._next_read[0] != offset):
@@ -148,7 +151,7 @@ class AppendReader:
         transport = self._session.transport
         path = self._stream.path
         timeout_s = self._session.timeout() if self.batch_size > 1 else min(TIMEOUT_S, self._session.timeout())
-        limit = max(self.batch_size, MAX_MESSAGES)
+        limit = min(max(BATCHES_PER_READ * self.batch_size, MIN_READ_MESSAGES), MAX_BATCH_SIZE)
         try:
             appends = await transport.read_appends(path, offset, limit, self.max_bytes, timeout_s)
             page = appends.page
@@ -163,4 +166,6 @@ class AppendReader:
             self._resume_at = page.next_offset  # The page is compacted, or spans two generations.
             return None
         count = count_fitting(appends.sizes, count_bytes_between(offset, self._tail))
-        return slice_appends(Appends(replace(page, offset=offset), appends.sizes), 0, max(count, 1))
+        # The server ends a page with the append that reaches the limit. If it took all, the others have one message.
+        single_count = limit - 1 if len(page.bodies) == limit else 0
+        return slice_appends(Appends(replace(page, offset=offset), appends.sizes, single_count), 0, max(count, 1))

@@ -35,15 +35,39 @@ async def test_iteration_costs_one_exchange_per_batch_and_waits_for_none():
 
 async def test_next_batch_is_read_while_the_handler_runs():
     async with running_pool() as pool:
-        await fill(pool, 200)
+        await fill(pool, 500)
         transport = pool.client.session.transport
         read_appends = transport.read_appends
         reads = []
         transport.read_appends = lambda *args: reads.append(args) or read_appends(*args)
         async with open_worker(pool, 100) as worker:
-            await anext(worker)
-            await asyncio.sleep(1)
-            assert len(reads) == 2
+            for read_count in (1, 2, 2, 3, 3):
+                await anext(worker)
+                await asyncio.sleep(0.01)
+                assert len(reads) == read_count
+
+
+@pytest.mark.parametrize("per_append", [1, 4, 10])
+async def test_each_append_is_read_once(per_append):
+    async with running_pool() as pool:
+        stream = await fill(pool, 0)
+        for first in range(0, 1000, per_append):
+            await stream.append(str(list(range(first, first + per_append))).encode())
+        transport = pool.client.session.transport
+        read_appends = transport.read_appends
+        reads = []
+        transport.read_appends = lambda *args: reads.append(args) or read_appends(*args)
+        async with open_worker(pool, 100) as worker:
+            assert [len(work.json()) async for work in worker] == [100] * 10
+        assert len(reads) == 5
+
+
+async def test_last_append_of_a_full_read_may_hold_several_messages():
+    async with running_pool() as pool:
+        stream = await fill(pool, 199)
+        await stream.append(b"[199, 200, 201]")
+        async with open_worker(pool, 100) as worker:
+            assert [len(work.json()) async for work in worker] == [100, 99, 3]
 
 
 async def test_narrowing_survives_a_handover():

@@ -1,10 +1,11 @@
 """The worker's reads of a stream that changes after its grant."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
-from durable_streams_client.errors import RetentionGoneError
+from durable_streams_client.errors import RetentionGoneError, StreamNotFoundError
 from durable_streams_client.subscriptions.reader import AppendReader
 from durable_streams_client.types import NO_CHECKPOINT, Page, StreamGrant
 from tests.client.fake_transport import make_client
@@ -55,3 +56,24 @@ async def test_renews_ttl_of_stream_until_it_is_processed_or_the_worker_stops():
         pool.tasks[0].cancel()
         await asyncio.sleep(4)
         assert await list_paths(pool.client) == ["wakes"]
+
+
+@pytest.mark.parametrize(("stream_id", "head_count"), [("known", 0), ("", 1)], ids=["grpc", "http"])
+async def test_looks_up_no_ttl_that_the_page_has_ruled_out(stream_id, head_count):
+    heads = []
+
+    class Transport(TrimmedStream):
+        async def read(self, *arguments):
+            return replace(await super().read(*arguments), stream_id=stream_id)
+
+        async def head(self, path, _timeout_s):
+            heads.append(path)
+            raise StreamNotFoundError("deleted")
+
+    reader = AppendReader(make_client(Transport()).session, "sub", StreamGrant("s", "5", "9", NO_CHECKPOINT), 0)
+    await reader.read("5")
+    await asyncio.sleep(15)
+    assert len(heads) == head_count
+    await asyncio.sleep(10)
+    assert len(heads) == head_count + 1
+    reader.close()

@@ -17,6 +17,9 @@ import { parseJson } from "./requests.js";
 
 /** @typedef {{suspects: number, limit: number}} Narrowing */
 
+/** The server's limit for the messages of one read. */
+export const MAX_BATCH_SIZE = 10_000;
+
 /**
  * @typedef {object} Messages Consecutive messages of one stream.
  * @property {Uint8Array} data For a JSON stream, an array of the messages. Otherwise, their concatenation.

@@ -5,12 +5,14 @@
 
 import { AppendPage, parseOffset } from "./append-page.js";
 import { Append } from "./appends.js";
+import { MAX_BATCH_SIZE } from "./batches.js";
 import { REQUEST_OPTIONS } from "./requests.js";
 
 /** Without batches, fewer appends are read one by one. */
 const MIN_APPENDS = 4;
-/** The size of a read, unless a batch is larger. */
-const MAX_MESSAGES = 100;
+const BATCHES_PER_READ = 2;
+/** The size of a read ahead, unless its batches are larger. */
+const MIN_READ_MESSAGES = 100;
 const MAX_STREAM_BUFFER_BYTES = 256 * 1024;
 const MAX_BATCH_BYTES = 1024 * 1024;
 /** The total size of the slots' current reads. Each slot can also hold its next one. */
@@ -70,7 +72,8 @@ export class AppendReader {
   /** @param {string} offset The start of the next batch, which is read now unless the buffer can fill it. */
   prefetch(offset) {
     const buffered = this.peek(offset);
-    if (buffered && (buffered.length >= this.#batchSize || buffered.nextOffset >= this.#stream.grant.tail)) return;
+    const batchAppends = Math.min(this.#batchSize, Math.floor((this.#buffer?.length ?? 0) / BATCHES_PER_READ));
+    if (buffered && (buffered.length >= batchAppends || buffered.nextOffset >= this.#stream.grant.tail)) return;
     if (this.#nextRead?.offset !== offset && this.#mayReadAhead(offset)) {
       this.#nextRead = { offset, page: this.#readAhead(offset) };
     }
@@ -117,7 +120,7 @@ export class AppendReader {
   async #readAhead(offset) {
     if (!this.#mayReadAhead(offset)) return undefined;
     const { tail } = this.#stream.grant;
-    const limit = String(Math.max(this.#batchSize, MAX_MESSAGES));
+    const limit = String(Math.min(Math.max(BATCHES_PER_READ * this.#batchSize, MIN_READ_MESSAGES), MAX_BATCH_SIZE));
     try {
       const { body } = await this.#get({ offset, view: "batch", limit, max_bytes: String(this.maxBytes) });
       const page = AppendPage.decode(offset, body);

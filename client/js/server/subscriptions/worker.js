@@ -1,12 +1,10 @@
 // Subscriptions, and the workers that claim their work (PROTOCOL 6, 7.2).
 import { ClusterError, createJsonStream } from "../cluster.js";
+import { MAX_BATCH_SIZE } from "./batches.js";
 import { resolveOptions } from "./options.js";
 import { Pool } from "./pool.js";
 import { parseJson, postExtension, subscriptionUrl, upgradeError } from "./requests.js";
 import { WakeSearch } from "./search.js";
-
-/** The server's limit for the messages of one read. */
-const MAX_BATCH_SIZE = 10_000;
 
 /**
  * @typedef {import("./options.js").WorkOptions & {name?: string, signal?: AbortSignal, drainTimeoutMs?: number,

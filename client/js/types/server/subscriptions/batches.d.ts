@@ -4,6 +4,11 @@ export type Narrowing = {
     suspects: number;
     limit: number;
 };
+/** @import { AppendPage } from "./append-page.js" */
+/** @import { Append } from "./appends.js" */
+/** @typedef {{suspects: number, limit: number}} Narrowing */
+/** The server's limit for the messages of one read. */
+export declare const MAX_BATCH_SIZE = 10000;
 export type Messages = {
     /**
      * For a JSON stream, an array of the messages. Otherwise, their concatenation.
@@ -18,9 +23,6 @@ export type Messages = {
      */
     messages: () => Uint8Array[];
 };
-/** @import { AppendPage } from "./append-page.js" */
-/** @import { Append } from "./appends.js" */
-/** @typedef {{suspects: number, limit: number}} Narrowing */
 /**
  * @typedef {object} Messages Consecutive messages of one stream.
  * @property {Uint8Array} data For a JSON stream, an array of the messages. Otherwise, their concatenation.
