@@ -32,6 +32,8 @@ class _EventLoop(asyncio.SelectorEventLoop):
     would be logged as an error of that other loop.
     """
 
+    _is_wakeup_pending = False
+
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
@@ -41,6 +43,22 @@ class _EventLoop(asyncio.SelectorEventLoop):
             if not self.is_closed():
                 raise
             return asyncio.Handle(callback, args, self, context)
+
+    def _write_to_self(self) -> None:
+        """Wake the loop, unless that is under way. Each write releases the GIL, which slows many threads down."""
+        if self._is_wakeup_pending:
+            return
+        try:
+            self._is_wakeup_pending = True
+            super()._write_to_self()  # type: ignore[misc]
+        except BaseException:  # An interrupt. Other threads may rely on this write.
+            self._is_wakeup_pending = False
+            super()._write_to_self()  # type: ignore[misc]
+            raise
+
+    def _read_from_self(self) -> None:
+        super()._read_from_self()  # type: ignore[misc]
+        self._is_wakeup_pending = False
 
     def abort_connections(self) -> None:
         """Close the connections that are still open. Under gevent, that is impossible after this thread has ended."""
