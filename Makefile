@@ -68,7 +68,7 @@ COMPILER = cc=gcc cc=libc6-dev
 NETNS = ip=iproute2 nft=nftables
 POSTGRES = pg_ctlcluster=postgresql
 IMAGE_BUILDER = buildah=buildah debootstrap=debootstrap
-PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server h2load=nghttp2-client nats-server=nats-server
+PEER_PROGRAMS = etcd=etcd-server h2load=nghttp2-client nats-server=nats-server
 # The targets that `make` lists, as a regular expression.
 EVERYDAY_TARGETS = serve|cluster|chat|test|test-integration|lint|types|unit|docs|docs-reference|js|dev|clean
 # Prints the targets for which an awk condition holds, under the titles of their sections.
@@ -322,12 +322,12 @@ chaos: dev ## Inject faults into a real cluster under load and check its history
 
 ##@ Benchmarks
 
-bench: node $(VENV)/.bench ## Produce the tables in docs/benchmarks.md; PEERS=all adds other systems (ARGS=--help)
+bench: node $(VENV)/.bench $(if $(filter all redis%,$(PEERS)),.cache/redis/.installed) ## Produce the tables in docs/benchmarks.md; PEERS=all adds other systems (ARGS=--help)
 	@PATH="$$PATH:/usr/sbin" $(REQUIRE) $(COMPILER) wrk=wrk $(if $(PEERS),$(PEER_PROGRAMS))
-	$(BIN)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
+	PATH="$(CURDIR)/.cache/redis/env/bin:$$PATH" $(BIN)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
 bench-chart: ## Measure the chats sustained, and update the chart in docs/ and the published figures; six minutes
-	@$(MAKE) bench PEERS=redis ARGS="--rows curve --out .cache/bench/chart $(ARGS)"
+	@$(MAKE) bench PEERS="redis redis-replicated" ARGS="--rows curve --out .cache/bench/chart $(ARGS)"
 	cp .cache/bench/chart/results.json benchmarks/chat_results.json
 	$(BIN)/python -m benchmarks.publish
 
@@ -479,6 +479,10 @@ helm-binaries: dev
 	@touch $@
 
 .cache/traefik/.installed: tests/e2e/grpc_proxies/install.sh
+	@sh $< $(@D)
+	@touch $@
+
+.cache/redis/.installed: benchmarks/systems/install_redis.sh
 	@sh $< $(@D)
 	@touch $@
 

@@ -45,15 +45,17 @@ def _sizing_rows() -> Iterator[str]:
 
 
 def _peer_rows(title: str, figure: str, ratio: str) -> str:
-    """Return the two rows of the first table that compare one node and three nodes with Redis."""
+    """Return the rows of the first table that compare one node and three nodes with Redis."""
     one_node = f"{title} | 1 | {{helper/{figure}}} | Redis Streams: {{redis/{figure}}} | {{helper/{ratio}}} |"
     three_nodes = f"| | 3 | {{helper-cluster/{figure}}} | | {{helper-cluster/{ratio}}} |"
-    return f"{one_node} {three_nodes}"
+    peer = f"Redis with two replicas: {{redis-replicated/{figure}}}"
+    return f"{one_node} {three_nodes} | | | | {peer} | {{replicated/{ratio}}} |"
 
 
 PASSAGES = {
     "README.md": (
         "three nodes sustain {helper-cluster/chats} chats on those cores, against {redis/chats} for Redis",
+        "without a replica and {redis-replicated/chats} with two",
         "one node needs {helper/cpu_ratio} times its server CPU time per token,",
         "and three nodes {helper-cluster/cpu_ratio} times",
     ),
@@ -89,6 +91,13 @@ def _curve_figures(results: Mapping[str, Any]) -> dict[str, str]:
         figures[f"{system}/light_p99_ms"] = f"{light.median('p99_ms'):.0f}"
         figures[f"{system}/server_us"] = f"{1e6 * cores / (light.chats * BACKEND_TOKENS_PER_S):.0f}"
         figures[f"{system}/cpu_ratio"] = f"{cores / redis.median('server_cores'):.1f}"
+    cluster_chats = _require_capacity(rounds, "helper-cluster").point.chats
+    figures["replicated/chats_ratio"] = (
+        f"{cluster_chats / _require_capacity(rounds, 'redis-replicated').point.chats:.2f}"
+    )
+    cluster_cores = select_points(rounds, "helper-cluster")[0].median("server_cores")
+    replicated_cores = select_points(rounds, "redis-replicated")[0].median("server_cores")
+    figures["replicated/cpu_ratio"] = f"{cluster_cores / replicated_cores:.1f}"
     return figures
 
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import uvloop
 
+from benchmarks.loadgen.redis_writer import RedisWriter
 from durable_streams_client import Client
 from durable_streams_client.ai import AiSdkChats
 from durable_streams_client.ai.chats.answer_writer import FLUSH_INTERVAL_S
@@ -40,10 +41,7 @@ async def open_helper(targets: list[str]) -> AsyncIterator[StartResponse]:
 
 @contextlib.asynccontextmanager
 async def open_redis(targets: list[str]) -> AsyncIterator[StartResponse]:
-    from redis.asyncio import Redis
-
-    redis = Redis.from_url(f"redis://{targets[0]}", protocol=2, max_connections=10_000)
-    async with contextlib.aclosing(redis), asyncio.TaskGroup() as tasks:
+    async with contextlib.aclosing(RedisWriter(targets, is_continuous=False)) as redis, asyncio.TaskGroup() as tasks:
 
         async def start(chat_id: str, deltas: Deltas) -> str:
             tasks.create_task(write_to_redis(redis, chat_id, deltas))
@@ -52,10 +50,10 @@ async def open_redis(targets: list[str]) -> AsyncIterator[StartResponse]:
         yield start
 
 
-async def write_to_redis(redis: Any, key: str, deltas: Deltas) -> None:
+async def write_to_redis(redis: RedisWriter, key: str, deltas: Deltas) -> None:
     """Batch like the helper: send the first delta at once, and merge the others on a tick that all chats share."""
     first = await anext(deltas)
-    await redis.xadd(key, {"t": json.dumps(first)})
+    await redis.append(key, json.dumps(first))
     texts: list[str] = []
 
     async def collect() -> None:
@@ -68,7 +66,7 @@ async def write_to_redis(redis: Any, key: str, deltas: Deltas) -> None:
         if texts:
             merged = {**first, "delta": "".join(texts)}
             texts.clear()
-            await redis.xadd(key, {"t": json.dumps(merged)})
+            await redis.append(key, json.dumps(merged))
     collecting.result()
 
 
@@ -100,7 +98,7 @@ async def write_responses(options: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("targets", nargs="+", help="the gRPC addresses of the nodes, or the address of Redis")
+    parser.add_argument("targets", nargs="+", help="the gRPC addresses of the nodes, or the addresses of Redis")
     parser.add_argument("--protocol", choices=("http", "redis"), required=True, help="the protocol of the readers")
     parser.add_argument("--prefix", required=True)
     parser.add_argument("--chats", type=int, required=True)

@@ -1,4 +1,4 @@
-"""One interface to the SDK's asyncio and blocking APIs and to nats-py, so that each workload is written once."""
+"""One interface to the SDK's asyncio and blocking APIs and to its peers, so that each workload is written once."""
 
 import asyncio
 import contextlib
@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, 
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from typing import Any, Protocol
 
+from benchmarks.loadgen.redis_writer import RedisWriter
 from durable_streams_client import Client, WorkItem, sync
 from durable_streams_client.streams.stream import Stream
 
@@ -152,6 +153,35 @@ def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
         result: T = stop.value
         return result
     raise RuntimeError("cannot run a coroutine without an event loop: it suspended")
+
+
+class RedisClient(MessageClient):
+    """redis-py, which takes part only in the workload without readers or producers."""
+
+    def __init__(self, writer: RedisWriter, prefix: str) -> None:
+        self._writer = writer
+        self._prefix = prefix
+
+    @classmethod
+    @contextlib.asynccontextmanager
+    async def connect(cls, targets: Sequence[str], prefix: str) -> AsyncIterator[MessageClient]:
+        async with contextlib.aclosing(RedisWriter(targets, is_continuous=True)) as writer:
+            yield cls(writer, prefix)
+
+    async def open(self, name: str) -> str:
+        return f"{self._prefix}:{name}"
+
+    async def append(self, stream: str, data: bytes) -> None:
+        await self._writer.append(stream, data)
+
+    def producer(self, stream: str) -> contextlib.AbstractAsyncContextManager[Any]:
+        raise NotImplementedError
+
+    async def send(self, producer: Any, data: bytes) -> Any:
+        raise NotImplementedError
+
+    def follow(self, stream: str) -> AsyncGenerator[bytes]:
+        raise NotImplementedError
 
 
 class JetStreamClient(MessageClient):

@@ -17,7 +17,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 
 import uvloop
 
-from benchmarks.loadgen.sdk_clients import AsyncioClient, BlockingClient, JetStreamClient, MessageClient, run_blocking
+from benchmarks.loadgen.sdk_clients import (
+    AsyncioClient,
+    BlockingClient,
+    JetStreamClient,
+    MessageClient,
+    RedisClient,
+    run_blocking,
+)
 from benchmarks.loadgen.workloads import RECORD_BYTES, ROOT
 from benchmarks.loadgen.wrk import LoadError
 from benchmarks.suite.cases import Measurement
@@ -33,6 +40,7 @@ CLIENTS = {
     "sdk-http": AsyncioClient.connect,
     "sdk-blocking": BlockingClient.connect,
     "jetstream": JetStreamClient.connect,
+    "redis-replicated": RedisClient.connect,
 }
 
 

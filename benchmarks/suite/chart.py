@@ -9,6 +9,7 @@ STYLES = {
     "helper": ("One node", "#0072b2", "o"),
     "helper-cluster": ("Three nodes", "#009e73", "s"),
     "redis": ("Redis Streams", "#d55e00", "^"),
+    "redis-replicated": ("Redis with two replicas", "#cc79a7", "v"),
 }
 """The label, color and marker of each system. The colors remain distinct with color blindness."""
 PANELS = {"p99_ms": "p99 token latency, ms", "server_cores": "Server CPU, cores", "backend_cores": "Backend CPU, cores"}
@@ -34,7 +35,7 @@ def draw_chart(rounds: Rounds, path: Path, identifier: str) -> None:
         axes.grid(color="#e5e7eb")
         axes.spines[["top", "right"]].set_visible(False)
     latency = panels[0]
-    figure.legend(*latency.get_legend_handles_labels(), loc="outside upper center", ncols=len(STYLES), frameon=False)
+    figure.legend(*latency.get_legend_handles_labels(), loc="outside upper center", ncols=2, frameon=False)
     latency.set_ylim(0, MAX_SHOWN_MS)
     latency.axhline(MAX_P99_MS, color="black", linestyle="--", linewidth=1)
     latency.annotate(f"{MAX_P99_MS} ms limit", (0, MAX_P99_MS), xytext=(4, 4), textcoords="offset points")

@@ -26,6 +26,7 @@ TITLES = {
     "files": "Reference file-backed",
     "disk": "Synced disk writes",
     "redis": "Redis Streams",
+    "redis-replicated": "Redis Streams with two replicas",
     "etcd": "etcd's JSON gateway",
     "etcd-grpc": "etcd's gRPC API",
     "jetstream": "nats-py on JetStream",

@@ -27,7 +27,13 @@ from benchmarks.suite.testbed import PEERS, Settings, Testbed, open_testbed
 from benchmarks.systems.base import find_program
 
 CACHE = workloads.ROOT / ".cache" / "bench"
-PEER_PROGRAMS = {"redis": "redis-server", "etcd": "etcd", "etcd-grpc": "h2load", "jetstream": "nats-server"}
+PEER_PROGRAMS = {
+    "redis": "redis-server",
+    "redis-replicated": "redis-server",
+    "etcd": "etcd",
+    "etcd-grpc": "h2load",
+    "jetstream": "nats-server",
+}
 """The executable that each peer system requires."""
 GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
     "throughput": token_rows.throughput,

@@ -15,6 +15,7 @@ STORED_MESSAGES = 200_000
 REQUIRED_RATIOS = {"acknowledged": 0.8, "delivered": 1.0}
 """The required rate of the asyncio API over gRPC, relative to the peer's."""
 GOAL_RATIO = 2.0
+REDIS = "redis-replicated"
 BACKLOGS = {(1, 1): 1_000, (40, 1): 8_000, (1, 1000): 100_000, (40, 1000): 100_000}
 """The number of messages in a worker's backlog, by the number of its streams and its batch size."""
 
@@ -22,6 +23,8 @@ BACKLOGS = {(1, 1): 1_000, (40, 1): 8_000, (1, 1000): 100_000, (40, 1000): 100_0
 def _find_targets(testbed: Testbed, name: str) -> list[str]:
     if name == PEER:
         return testbed.jetstream
+    if name == REDIS:
+        return list(testbed.replicated_redis.backend_targets)
     if name == "sdk-http":
         return [testbed.server("cluster").server.url]
     return testbed.cluster.targets
@@ -54,7 +57,8 @@ def sdk(testbed: Testbed) -> Iterator[Row]:
         "replay": f"Replay of {stored:,} messages",
     }
     for workload, title in titles.items():
-        trials = testbed.trials(list(CLIENTS), functools.partial(measure, workload=workload))
+        names = [name for name in CLIENTS if name != REDIS or workload == "acknowledged"]
+        trials = testbed.trials(names, functools.partial(measure, workload=workload))
         targets = []
         if workload in REQUIRED_RATIOS:
             targets.append(Target(Bound(REQUIRED_RATIOS[workload], PEER), Bound(GOAL_RATIO, PEER), system="sdk-grpc"))

@@ -21,7 +21,7 @@ from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, ReferenceServer, Server, running
 
-PEERS = ("memory", "files", "redis", "etcd", "etcd-grpc", "jetstream")
+PEERS = ("memory", "files", "redis", "redis-replicated", "etcd", "etcd-grpc", "jetstream")
 """The other systems. Every other system name is a configuration of this server."""
 JIT_WARM_UP_CHATS = 100
 """Extra load for a new reference server, so that Node.js has compiled its hot paths before the measurement."""
@@ -98,6 +98,10 @@ class Testbed:
         return self._stack.enter_context(running_redis(self.directory / "redis"))
 
     @cached_property
+    def replicated_redis(self) -> Endpoint:
+        return self._stack.enter_context(running_redis(self.directory / "redis-replicated", replica_count=2))
+
+    @cached_property
     def _typescript_command(self) -> list[str]:
         workspace = self._stack.enter_context(npm.workspace(tokens.TYPESCRIPT_BACKEND))
         return [*npm.commands()[0], str(workspace / tokens.TYPESCRIPT_BACKEND.name)]
@@ -119,6 +123,8 @@ class Testbed:
         match name:
             case "redis":
                 return self._redis
+            case "redis-replicated":
+                return self.replicated_redis
             case "cluster":
                 pids = self.cluster.pids
                 leader_pid = pids.pop(self.cluster.leader())

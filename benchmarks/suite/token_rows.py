@@ -13,7 +13,7 @@ from benchmarks.suite.testbed import Testbed
 VARIATION_CHATS = 100
 VARIATION_FLAGS = {"json": "--json", "producer-headers": "--producer-headers", "long-poll": "--long-poll"}
 CURVE_CHATS = (20, 50, 100, 150, 200, 250, 300)
-BACKEND_SYSTEMS = ("helper", "helper-cluster", "redis")
+BACKEND_SYSTEMS = ("helper", "helper-cluster", "redis", "redis-replicated")
 SIZING_SYSTEMS = ("python", "typescript")
 SIZING_LOADS = ((100, 20), (500, 20), (1000, 20), (1000, 50))
 """The number of chats, and the tokens per second in each chat."""
