@@ -16,7 +16,8 @@ from tests.support.server_process import running_server, wait_until
 
 pytestmark = pytest.mark.nightly(part="console")
 
-LABELS = {"text": "Text", "reasoning": "Reasoning", "thinking": "Reasoning"}
+LABELS = {"reasoning": "Reasoning", "thinking": "Reasoning"}
+SPEAKERS = {"user": "User", "assistant": "Assistant"}
 STEP = {"type": "start-step"}
 STEP_END = {"type": "finish-step"}
 RESET = {"type": "reset-step"}
@@ -44,12 +45,12 @@ def open_response(console, page, path):
         return select_response(Viewer(console.open(deployment, link, token=tokens.mint(KEY, read="tenants/"))))
 
 
-def list_parts(messages):
+def list_parts(messages, speakers=SPEAKERS):
     """Return the label and the text of each part that the view must show."""
     parts = []
-    for part in (part for message in messages for part in message["parts"]):
-        if part["type"] in LABELS:
-            parts.append((LABELS[part["type"]], part.get("text", part.get("content"))))
+    for role, part in ((message["role"], part) for message in messages for part in message["parts"]):
+        if label := (LABELS | {"text": speakers[role]}).get(part["type"]):
+            parts.append((label, part.get("text", part.get("content"))))
         elif part["type"] == "tool-call":
             parts.append(("Tool input", part["arguments"]))
         elif "input" in part:
@@ -83,10 +84,30 @@ def test_ai_sdk_answer_has_discarded_steps_and_reused_ids(console, backend):
     script += [*page.text_chunks("The capital is Canberra."), *tool, STEP_END]
     page.complete("c", [page.question("Q")], script=script)
     answer = page.call("messages", "c")[-1]
-    parts = list_parts([answer])
+    parts = list_parts([answer], {"assistant": "Text"})
     texts = ["Let me look.", '{"q":1}', "I have looked.", "The capital is Canberra.", '{"q":1}']
     assert [text for _, text in parts] == texts
     expect_parts(open_response(console, page, f"chats/c/-/{answer['metadata']['responseId']}"), parts)
+
+
+def test_ai_sdk_chat_has_its_conversation_through_compactions_and_edits(console, backend):
+    page = Page(backend, "ai-sdk")
+
+    def compacted_answer(text):
+        return [{"type": "data-progress", "id": "p", "data": 1}] * 2 + page.text_chunks(text)
+
+    page.complete("c", [page.question("Q1")], script=compacted_answer("A1"))
+    first_turn = page.call("messages", "c")
+    response = open_response(console, page, "chats/c")
+    expect_history(response, page, ["Q1", "A1"])
+    page.complete("c", [*first_turn, page.question("Q2")], script=page.answer("A2"))
+    response_id = page.call("messages", "c")[-1]["metadata"]["responseId"]
+    expect(response.locator("small")).to_have_text(["User", "Assistant", "User", "Note"])
+    expect(response.locator("p").last).to_contain_text(f"-/{response_id}")
+    page.complete("c", [*page.call("messages", "c"), page.question("Q3")], script=compacted_answer("A3"))
+    expect_history(response, page, ["Q1", "A1", "Q2", "A2", "Q3", "A3"])
+    page.call("updateMessages", "c", page.call("messages", "c")[2:])
+    expect_history(response, page, ["Q2", "A2", "Q3", "A3"])
 
 
 def test_tanstack_text_continues_after_tool_call(console, backend):

@@ -1,6 +1,7 @@
 """The Response view, which must show the whole text or say what is missing."""
 
 import json
+from itertools import batched
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -22,8 +23,7 @@ def delta(text: str, **fields: str) -> dict[str, Any]:
 
 
 def append_chunks(stream: Stream, chunks: list[dict[str, Any]], per_append: int = 100) -> None:
-    for start in range(0, len(chunks), per_append):
-        batch = chunks[start : start + per_append]
+    for batch in batched(chunks, per_append, strict=False):
         if stream.headers["Content-Type"] == NDJSON:
             stream.append("".join(f"{json.dumps(chunk)}\n" for chunk in batch))
         else:
@@ -161,7 +161,7 @@ def test_snapshot_replaces_messages_of_ag_ui(console, open_deployment, prefix):
     run = [{"type": "RUN_STARTED"}, {"type": "TEXT_MESSAGE_CONTENT", "messageId": "m", "delta": "Draft"}]
     stream.append_json([*run, {"type": "RUN_FINISHED"}, *run])
     response = select_response(Viewer(console.open(open_deployment, stream.route)))
-    expect_parts(response, [("Text", "Draft"), ("Text", "Draft")])
+    expect_parts(response, [("Assistant", "Draft"), ("Assistant", "Draft")])
     messages = [
         {"id": "q", "role": "user", "content": [{"type": "text", "text": "Question"}]},
         {"id": "r", "role": "reasoning", "content": "Hmm"},
@@ -170,4 +170,25 @@ def test_snapshot_replaces_messages_of_ag_ui(console, open_deployment, prefix):
         {"id": "m", "role": "assistant", "content": "Final"},
     ]
     stream.append_json([{"type": "MESSAGES_SNAPSHOT", "messages": messages}, run[1] | {"delta": " text"}])
-    expect_parts(response, [("Text", "Question"), ("Reasoning", "Hmm"), ("Tool input", "{}"), ("Text", "Final text")])
+    expect_parts(
+        response, [("User", "Question"), ("Reasoning", "Hmm"), ("Tool input", "{}"), ("Assistant", "Final text")]
+    )
+
+
+def test_joins_chat_completions_whose_chunks_have_different_ids(console, open_deployment, prefix):
+    stream = Stream(open_deployment.http, f"{prefix}ids")
+    start = {"role": "assistant", "content": ""}
+    deltas = [start, {"content": "Hel"}, start | {"content": "lo "}, {"content": "world"}, start, {"content": "Next"}]
+    stream.append_json({"id": str(n), "choices": [{"index": 0, "delta": fields}]} for n, fields in enumerate(deltas))
+    response = select_response(Viewer(console.open(open_deployment, stream.route)))
+    expect_parts(response, [("Text", "Hello world"), ("Text", "Next")])
+
+
+def test_shows_line_ends_isolates_and_invalid_tool_input_as_text(console, open_deployment, prefix):
+    stream = Stream(open_deployment.http, f"{prefix}prose")
+    error = {"type": "tool-input-error", "toolCallId": "a", "input": '{"city": "Os', "errorText": "Invalid JSON"}
+    stream.append_json([delta("one\r"), delta("\ntwo \u2067\u05d0\u2069 \u202e"), error])
+    response = select_response(Viewer(console.open(open_deployment, stream.route)))
+    expect(response.locator("p")).to_have_count(3)
+    texts = ["one\r\ntwo \u2067\u05d0\u2069 \ufffd", '{"city": "Os', "Invalid JSON"]
+    assert response.locator("p").all_text_contents() == texts

@@ -179,22 +179,22 @@ def test_copied_snippets_run_with_hostile_names(
     run("Delete")
     assert deployment.http.head(stream_url(path)).status_code == 404
     run("Create")
-    assert deployment.http.head(stream_url(path)).headers["content-type"] == content_type
+    assert deployment.http.head(stream_url(f"{path}-new")).headers["content-type"] == content_type
 
 
 @pytest.mark.parametrize("lifetime", [{"Stream_TTL": "3600"}, {"Stream_Expires_At": "3000-01-01T00:00:00.123Z"}])
-def test_copied_create_snippet_has_lifetime(
+def test_copied_create_snippet_of_a_closed_stream_has_its_lifetime(
     console: Console, open_deployment: Deployment, prefix: str, lifetime: dict[str, str]
 ) -> None:
     path = f"{prefix}a"
-    create_stream(open_deployment, path, **lifetime)
+    create_stream(open_deployment, path, Stream_Closed="true", **lifetime)
     page = console.open(open_deployment, stream_link(path))
     open_dialog(page, "Copy as code").get_by_role("tab", name="Create").click()
     [(name, value)] = lifetime.items()
     for language in ("curl", "Python"):
-        open_deployment.http.delete(stream_url(path))
         run_snippet(page, language, None)
-        assert open_deployment.http.head(stream_url(path)).headers[name.replace("_", "-")] == value
+        assert open_deployment.http.head(stream_url(f"{path}-new")).headers[name.replace("_", "-")] == value
+        open_deployment.http.delete(stream_url(f"{path}-new"))
 
 
 @pytest.mark.parametrize(
@@ -223,3 +223,4 @@ def test_prefix_token_sees_nothing_outside_its_prefix(
     expect(page.get_by_text("A stream that your token cannot list")).to_be_visible()
     page.evaluate("(link) => (location.hash = link)", stream_link(f"{prefix}bob/plan"))
     expect(page.get_by_role("heading", name="Permission denied")).to_be_visible()
+    expect(page.get_by_role("alert")).to_contain_text(f"required scope: read:{prefix}bob/plan")

@@ -112,7 +112,8 @@ async function showSnippets(stream) {
       { id: "delete", label: "Delete" },
     ],
     selected: "read",
-    onSelect: (operation) => panel.setOperations([operation]),
+    // A repeated create fails once the stream has changed, for example by being closed.
+    onSelect: (id) => panel.setOperations([id], id === "create" ? `${stream.path}-new` : stream.path),
   });
   await openDialog({ title: "Copy as code", isWide: true, body: [operations, panel.element] });
 }

@@ -1,5 +1,6 @@
 /** The details panel: a stream's properties, metadata and fork lineage. */
 
+import { getJob } from "../../../durable-streams.js";
 import { codeBlock } from "../../components/copy.js";
 import { card, properties } from "../../components/page.js";
 import { h, replace } from "../../lib/dom.js";
@@ -62,7 +63,9 @@ function listProperties(stream) {
   const isListed = stream.createdAt !== undefined;
   const isTrimmed = /[1-9]/.test(stream.firstOffset ?? "");
   const leaseDuration = stream.leaseSeconds && formatDuration(stream.leaseSeconds * 1000);
+  const job = stream.jobMarker && getJob(stream);
   return [
+    job && ["Job", `Attempt ${job.attempt}, ${job.status}${job.reason ? `: ${job.reason}` : ""}`],
     ["Content type", stream.contentType],
     stream.shard !== undefined && ["Shard", String(stream.shard)],
     isListed && ["Size", formatBytes(stream.sizeBytes)],

@@ -1,16 +1,22 @@
 /** The labels that the stream list and the stream page share. */
 
+import { getJob } from "../../../durable-streams.js";
 import { badge } from "../../components/page.js";
 import { formatDuration } from "../../lib/format.js";
 import { href } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
+
+/** @type {Record<string, import("../../components/page.js").Tone>} */
+const JOB_TONES = { running: "accent", interrupted: "warning", completed: "success", failed: "danger" };
 
 /**
  * Return the badges for a stream's state.
  * @param {import("./operations.js").Stream} stream
  */
 export function stateBadges(stream) {
+  const job = stream.jobMarker && getJob(stream);
   return [
+    job && badge(`Job ${job.status}`, JOB_TONES[job.status] ?? "neutral"),
     stream.closed ? badge("Closed", "neutral") : badge("Open", "success"),
     stream.leaseExpired && badge("Lease expired", "warning"),
     stream.forkOffset && badge("Fork", "accent"),

@@ -22,6 +22,7 @@ const OPTIONAL_LISTING_TIMEOUT_MS = 3000;
  * @property {string} [expiresAt]
  * @property {number} [leaseSeconds]
  * @property {boolean} [leaseExpired]
+ * @property {import("../../../durable-streams.js").JobMarker} [jobMarker]
  * @property {number} [sizeBytes]
  * @property {Record<string, unknown>} [metadata]
  * @property {string} [createdAt]
@@ -85,6 +86,8 @@ async function headStream(path, signal) {
     ({ headers } = await request(streamPath(path), { method: "HEAD", signal }));
   } catch (error) {
     if (error.status === 404 || error.status === 410) return null;
+    // Only the response to a GET has a body, which names the missing scope.
+    if (error.status === 403) await request(streamPath(path), { query: { offset: "now" }, signal });
     throw error;
   }
   const number = (name) => (headers.has(name) ? Number(headers.get(name)) : undefined);
@@ -100,6 +103,7 @@ async function headStream(path, signal) {
     expiresAt: headers.get("Stream-Expires-At") ?? undefined,
     leaseSeconds: number("Stream-Lease-Duration"),
     leaseExpired: headers.has("Stream-Lease-Expired"),
+    jobMarker: JSON.parse(headers.get("Stream-Job-Marker") ?? "null") ?? undefined,
   };
 }
 

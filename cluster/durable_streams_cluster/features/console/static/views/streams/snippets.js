@@ -94,14 +94,14 @@ export function setupNote(language) {
  * Return a panel that shows a sequence of operations as curl commands or as a Python program.
  * @param {{path: string, contentType: string, ttlSeconds?: number, expiresAt?: string}} stream
  * @param {Operation[]} operations
- * @returns {{element: HTMLElement, setOperations: (operations: Operation[]) => void}}
+ * @returns {{element: HTMLElement, setOperations: (operations: Operation[], path: string) => void}}
  */
 export function snippetPanel(stream, operations) {
-  const state = { language: "curl", operations };
+  const state = { language: "curl", operations, stream };
   const output = h("div", { class: "stack" });
 
   function update(changes) {
-    const { language, operations } = Object.assign(state, changes);
+    const { language, operations, stream } = Object.assign(state, changes);
     const isPython = language === "python";
     const code = isPython
       ? pythonProgram(operations, stream)
@@ -121,6 +121,6 @@ export function snippetPanel(stream, operations) {
   update({});
   return {
     element: h("div", { class: "stack snippets" }, languages, output),
-    setOperations: (operations) => update({ operations }),
+    setOperations: (operations, path) => update({ operations, stream: { ...stream, path } }),
   };
 }

@@ -7,11 +7,13 @@ import { HEX_ROW_BYTES } from "./rows.js";
 
 /** Control characters, and the bidirectional controls that could make a row read differently from its bytes. */
 const INVISIBLE = /[\x00-\x08\x0b-\x1f\x7f\u202a-\u202e\u2066-\u2069]/g;
+/** The same without carriage returns, embeddings and isolates, which ordinary prose contains. */
+const INVISIBLE_IN_PROSE = /[\x00-\x08\x0b\x0c\x0e-\x1f\x7f\u202d\u202e]/g;
 const CONTROL_PICTURES = 0x2400;
 
 /** Return `text` with a visible symbol for each control character. */
-export function revealControls(text) {
-  return text.replace(INVISIBLE, (character) =>
+export function revealControls(text, { isProse = false } = {}) {
+  return text.replace(isProse ? INVISIBLE_IN_PROSE : INVISIBLE, (character) =>
     character < " " ? String.fromCharCode(CONTROL_PICTURES + character.charCodeAt(0)) : "\ufffd",
   );
 }

@@ -1,16 +1,17 @@
-/** The search for the views that only some streams have: the table and the response. */
+/** The search for the views that only some streams have: the table, the response and the log. */
 
 import { backOff } from "../../lib/api.js";
+import { hasJobLog } from "./response/job-log.js";
 import { hasResponseChunks } from "./response/text.js";
 import { hasChangeEvents } from "./state-rows.js";
 
-/** A field of a chunk or of a state event, or a line of a server-sent event. Other streams are not worth a search. */
-const PROTOCOL_HINT = /"(type|choices|headers)"\s*:|^(data:|: )/m;
+/** A field of a chunk, a state event or a job, or a line of a server-sent event. Other streams are not worth a search. */
+const PROTOCOL_HINT = /"(type|choices|headers|\$attempt)"\s*:|^(data:|: )/m;
 
 /** A finder that reports each view for which a stream has content. */
 export class ViewFinder {
   #options;
-  /** @type {Set<"table" | "response">} */
+  /** @type {Set<"table" | "response" | "log">} */
   #missingViews;
   #searchedPages = new WeakSet();
   #hasSearchedHistory = false;
@@ -20,11 +21,11 @@ export class ViewFinder {
    * @param {import("./reader.js").StreamReader} options.reader
    * @param {boolean} options.isJson
    * @param {AbortSignal} options.signal
-   * @param {(view: "table" | "response") => void} options.onFound
+   * @param {(view: "table" | "response" | "log") => void} options.onFound
    */
   constructor(options) {
     this.#options = options;
-    this.#missingViews = new Set(options.isJson ? ["table", "response"] : ["response"]);
+    this.#missingViews = new Set(options.isJson ? ["table", "response", "log"] : ["response"]);
   }
 
   /** Search the loaded pages. After the first ones, also search the history that the views would read. */
@@ -43,6 +44,7 @@ export class ViewFinder {
     const { isJson } = this.#options;
     if (this.#missingViews.has("table") && hasChangeEvents(page)) this.#report("table");
     if (this.#missingViews.has("response") && hasResponseChunks(page, isJson)) this.#report("response");
+    if (this.#missingViews.has("log") && hasJobLog(page)) this.#report("log");
   }
 
   #report(view) {

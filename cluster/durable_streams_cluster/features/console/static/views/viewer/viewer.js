@@ -17,14 +17,16 @@ import { follow } from "./follower.js";
 import { askForPage } from "./go-to.js";
 import { MessagePane } from "./message-pane.js";
 import { StreamReader } from "./reader.js";
+import { JobLog } from "./response/job-log.js";
 import { ResponsePane } from "./response/pane.js";
+import { ResponseText } from "./response/text.js";
 import { TablePane } from "./table-pane.js";
 import { ViewFinder } from "./view-finder.js";
 
 await loadStyles(new URL("./viewer.css", import.meta.url));
 
 const FILTER_DELAY_MS = 120;
-const VIEW_LABELS = { json: "JSON", text: "Text", hex: "Hex", table: "Table", response: "Response" };
+const VIEW_LABELS = { json: "JSON", text: "Text", hex: "Hex", table: "Table", response: "Response", log: "Log" };
 /** @type {Record<string, [label: string, tone: import("../../components/page.js").Tone]>} */
 const STATUS_BADGES = {
   loading: ["Connecting", "neutral"],
@@ -51,6 +53,7 @@ export class Viewer {
   #messages;
   #table;
   #response;
+  #log;
   #status = "loading";
   /** @type {?Error} */
   #error = null;
@@ -83,8 +86,8 @@ export class Viewer {
     this.#reader = new StreamReader(path);
     this.#isJson = mediaType === "application/json";
     this.#views = ["json", "text", "hex"];
-    if (this.#isJson && query.get("view") === "table") this.#views.push("table");
-    if (query.get("view") === "response") this.#views.push("response");
+    const optionalViews = this.#isJson ? ["table", "response", "log"] : ["response"];
+    this.#views.push(...optionalViews.filter((view) => view === query.get("view")));
     this.#view = this.#views.includes(query.get("view")) ? query.get("view") : defaultView(mediaType);
     const viewFinder = new ViewFinder({
       reader: this.#reader,
@@ -101,7 +104,21 @@ export class Viewer {
       onReachEnd: () => this.#pausedBy === "scroll" && this.#setPausedBy(null),
     });
     this.#table = new TablePane({ reader: this.#reader, type: query.get("type"), signal });
-    this.#response = new ResponsePane({ reader: this.#reader, isJson: this.#isJson, signal });
+    this.#response = new ResponsePane({
+      reader: this.#reader,
+      label: "Response",
+      description: "This view joins the chunks of AI responses.",
+      createText: () => new ResponseText(this.#isJson),
+      signal,
+    });
+    this.#log = new ResponsePane({
+      reader: this.#reader,
+      label: "Log",
+      description: "This view shows the log of a job.",
+      createText: () => new JobLog(),
+      signal,
+    });
+    this.#log.element.classList.add("mono");
     this.#filterInput.value = query.get("filter") ?? "";
 
     const controls = [this.#badge, this.#goToButton, this.#latestButton, this.#pauseButton];
@@ -122,6 +139,7 @@ export class Viewer {
 
   get #pane() {
     if (this.#view === "response") return this.#response;
+    if (this.#view === "log") return this.#log;
     return this.#view === "table" ? this.#table : this.#messages;
   }
 
@@ -151,6 +169,9 @@ export class Viewer {
   #offerView(view) {
     if (this.#views.includes(view)) return;
     this.#views.push(view);
+    const { query } = currentRoute();
+    const hasUserChosen = query.has("view") || query.has("filter") || this.#pausedBy;
+    if (view === "log" && !hasUserChosen) this.#selectView(view);
     this.#renderTabs();
   }
 
@@ -174,7 +195,7 @@ export class Viewer {
 
   #configurePane() {
     // Joined text and the hex dump of a byte stream have no records that a filter could select.
-    this.#filterInput.disabled = this.#view === "response" || (this.#view === "hex" && !this.#isJson);
+    this.#filterInput.disabled = this.#pane instanceof ResponsePane || (this.#view === "hex" && !this.#isJson);
     if (this.#pane instanceof ResponsePane) return;
     this.#pane.configure({ format: this.#view, filter: this.#filterInput.disabled ? "" : this.#filterInput.value });
   }
@@ -189,7 +210,7 @@ export class Viewer {
   }
 
   #jumpToLatest() {
-    if (this.#pane === this.#response) this.#response.scrollToEnd();
+    if (this.#pane instanceof ResponsePane) this.#pane.scrollToEnd();
     if (this.#status !== "deleted") this.#resume({ isReload: this.#pane === this.#messages });
   }
 

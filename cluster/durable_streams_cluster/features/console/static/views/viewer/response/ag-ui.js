@@ -4,7 +4,7 @@
  * An edit or a regeneration keeps a number of messages, so the builder must count messages as the backends do.
  */
 
-import { describeError, isText, toArray } from "./parts.js";
+import { describeError, isText, nameSpeaker, toArray } from "./parts.js";
 
 /** @import { Label, Part, PartList } from "./parts.js" */
 
@@ -16,7 +16,7 @@ const MESSAGES_REPLACED = "durable-streams.messages-replaced";
 class Message {
   /** @type {Part[]} */
   parts = [];
-  isAnswer = false;
+  role = "assistant";
   isRemoved = false;
   #list;
   #owner;
@@ -31,12 +31,17 @@ class Message {
     this.#owner = owner;
   }
 
+  get isAnswer() {
+    return isAnswerRole(this.role);
+  }
+
   /**
    * @param {Label} label
    * @returns {Part}
    */
   addPart(label) {
-    const part = this.#owner?.addPart(label) ?? this.#list.add(label);
+    const title = label === "Text" ? nameSpeaker(this.role) : label;
+    const part = this.#owner?.addPart(label) ?? this.#list.add(label, title);
     this.parts.push(part);
     return part;
   }
@@ -219,7 +224,7 @@ export class AgUiBuilder {
 
   #addMessage(id, role) {
     const message = new Message(this.#parts);
-    message.isAnswer = isAnswerRole(role);
+    message.role = role;
     this.#messages.push(message);
     this.#messagesById.set(id, message);
     return message;

@@ -40,7 +40,9 @@ export class AiSdkBuilder {
       case "tool-input-available":
         return this.#completeInput(chunk);
       case "tool-input-error":
-        this.#completeInput(chunk);
+        // The input is the model's text if that is not valid JSON.
+        if (typeof chunk.input === "string") this.#findPart("Tool input", chunk.toolCallId).replace(chunk.input);
+        else this.#completeInput(chunk);
         return this.#addPart("Error").append(describeError(chunk));
       case "tool-output-error":
         return this.#addPart("Error").append(describeError(chunk));

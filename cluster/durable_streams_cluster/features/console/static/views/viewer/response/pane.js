@@ -1,10 +1,9 @@
-/** The response view: the text of the AI responses in a stream. It does not depend on the window of the other views. */
+/** The views of joined text: AI responses, or a job's log. They do not depend on the window of the other views. */
 
 import { banner, emptyState } from "../../../components/states.js";
 import { h, replace } from "../../../lib/dom.js";
 import { MAX_HISTORY_BYTES, positionOf } from "../reader.js";
 import { ROW_HEIGHT_PX } from "../virtual-list.js";
-import { ResponseText } from "./text.js";
 
 const NOTICES = {
   trimmed: "The start is missing, because the stream was trimmed.",
@@ -19,12 +18,12 @@ class ResponseModel {
   text;
   #firstPage;
   #reader;
-  #isJson;
+  #createText;
   #onChange;
 
-  constructor(reader, isJson, onChange) {
+  constructor(reader, createText, onChange) {
     this.#reader = reader;
-    this.#isJson = isJson;
+    this.#createText = createText;
     this.#onChange = onChange;
   }
 
@@ -46,7 +45,7 @@ class ResponseModel {
   async load(signal) {
     const pages = await this.#reader.readHistory(signal);
     this.#firstPage = pages[0];
-    this.text = new ResponseText(this.#isJson);
+    this.text = this.#createText();
     this.#add(pages);
   }
 
@@ -67,8 +66,8 @@ export class ResponsePane {
   #notice = h("div");
   #text = h("div");
   #content = h("div", { class: "stack" }, this.#notice, this.#text);
-  #box = h("div", { class: "viewer-response", tabindex: "0", role: "region", "aria-label": "Response" }, this.#content);
-  #empty = emptyState({ icon: "streams", title: "No text", message: "This view joins the chunks of AI responses." });
+  #box = h("div", { class: "viewer-response", tabindex: "0", role: "region" }, this.#content);
+  #empty;
   /** @type {?boolean} Null until the first load. */
   #isPinned = null;
   #scrollTop = 0;
@@ -76,11 +75,15 @@ export class ResponsePane {
   /**
    * @param {object} options
    * @param {import("../reader.js").StreamReader} options.reader
-   * @param {boolean} options.isJson
+   * @param {string} options.label
+   * @param {string} options.description What the view shows, for a stream without such text.
+   * @param {() => import("./text.js").ResponseText | import("./job-log.js").JobLog} options.createText
    * @param {AbortSignal} options.signal
    */
-  constructor({ reader, isJson, signal }) {
-    this.model = new ResponseModel(reader, isJson, () => this.#render());
+  constructor({ reader, label, description, createText, signal }) {
+    this.model = new ResponseModel(reader, createText, () => this.#render());
+    this.#box.setAttribute("aria-label", label);
+    this.#empty = emptyState({ icon: "streams", title: "No text", message: description });
     this.element = h("div", { class: "viewer-pane" }, this.#box);
     this.#box.addEventListener("scroll", () => this.#handleScroll());
     const observer = new ResizeObserver(() => this.#isPinned && this.scrollToEnd());

@@ -3,7 +3,14 @@
 import { h } from "../../../lib/dom.js";
 import { revealControls } from "../formats.js";
 
-/** @typedef {"Text" | "Reasoning" | "Refusal" | "Tool input" | "Error"} Label */
+/** @typedef {"Text" | "Reasoning" | "Refusal" | "Tool input" | "Error" | "Note" | "Log"} Label */
+
+/** The titles of a conversation's text, by role. */
+const SPEAKERS = new Map([
+  ["user", "User"],
+  ["system", "System"],
+  ["developer", "Developer"],
+]);
 
 const MAX_PARTS = 50_000;
 /** The browser lays out a whole block again when its text grows, so a long part consists of several blocks. */
@@ -14,9 +21,13 @@ export class Part {
   element = h("div", { hidden: true });
   #paragraph = h("p");
 
-  /** @param {Label} label */
-  constructor(label) {
+  /**
+   * @param {Label} label
+   * @param {string} title The heading that the view shows.
+   */
+  constructor(label, title) {
     this.label = label;
+    this.title = title;
   }
 
   get text() {
@@ -28,7 +39,7 @@ export class Part {
     if (!isText(text)) return;
     if (this.element.hidden) {
       this.element.hidden = false;
-      this.element.append(h("small", { class: "muted" }, this.label), this.#paragraph);
+      this.element.append(h("small", { class: "muted" }, this.title), this.#paragraph);
     }
     appendText(this.#paragraph, text);
   }
@@ -38,6 +49,12 @@ export class Part {
     if (!isText(text)) return;
     this.#paragraph.replaceChildren();
     this.append(text);
+  }
+
+  /** Remove characters from the end of the last line. */
+  removeLast(count) {
+    const node = this.#paragraph.lastChild?.firstChild;
+    if (node instanceof Text) node.deleteData(node.length - count, count);
   }
 }
 
@@ -56,9 +73,10 @@ export class PartList {
   /**
    * Add a new part at the end, and return it.
    * @param {Label} label
+   * @param {string} [title]
    */
-  add(label) {
-    const part = new Part(label);
+  add(label, title = label) {
+    const part = new Part(label, title);
     this.insert(part);
     return part;
   }
@@ -83,6 +101,11 @@ export class PartList {
   }
 }
 
+/** Return the title of the text in a message with this role. */
+export function nameSpeaker(role) {
+  return SPEAKERS.get(role) ?? "Assistant";
+}
+
 /** Return whether a value is a string that is not empty. */
 export function isText(value) {
   return typeof value === "string" && value !== "";
@@ -103,7 +126,7 @@ export function describeError(chunk) {
 function appendText(paragraph, text) {
   const addBlock = () => paragraph.appendChild(h("span")).appendChild(new Text());
   let node = paragraph.lastChild?.firstChild ?? addBlock();
-  let rest = revealControls(text);
+  let rest = revealControls(text, { isProse: true });
   while (rest) {
     const lineFeed = rest.indexOf("\n", BLOCK_CHARS - node.length);
     if (lineFeed < 0) return node.appendData(rest);

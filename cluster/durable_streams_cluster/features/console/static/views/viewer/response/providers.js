@@ -20,7 +20,7 @@ export class ProviderBuilder {
   #parts;
   /** @type {Map<string, Part>} The parts of Responses and Messages, by label and ID. */
   #partsByKey = new Map();
-  /** @type {Map<string, Choice>} The unfinished choices of Chat Completions, by ID and index. */
+  /** @type {Map<unknown, Choice>} The unfinished choices of Chat Completions, by index. */
   #choices = new Map();
 
   /** @param {PartList} parts */
@@ -54,12 +54,15 @@ export class ProviderBuilder {
     part.append(text);
   }
 
-  #applyChoice(id, { index, delta, finish_reason: finishReason }) {
-    const key = JSON.stringify([id, index]);
-    const choice = this.#choices.get(key) ?? new Choice(this.#parts);
-    this.#choices.set(key, choice);
-    choice.apply(delta ?? {});
-    if (finishReason) this.#choices.delete(key);
+  /** Some servers give each chunk another ID. It starts a response only in a chunk that has nothing but the role. */
+  #applyChoice(id, { index = 0, delta, finish_reason: finishReason }) {
+    const { role, ...content } = delta ?? {};
+    const isStart = role && !Object.values(content).some(Boolean) && !finishReason;
+    let choice = this.#choices.get(index);
+    if (!choice || (isStart && id !== choice.firstId)) choice = new Choice(this.#parts, id);
+    this.#choices.set(index, choice);
+    choice.apply(content);
+    if (finishReason) this.#choices.delete(index);
   }
 }
 
@@ -71,9 +74,13 @@ class Choice {
   /** @type {Map<unknown, {id: unknown, part: Part}>} The latest call at each index. */
   #calls = new Map();
 
-  /** @param {PartList} parts */
-  constructor(parts) {
+  /**
+   * @param {PartList} parts
+   * @param {unknown} firstId The ID of the first chunk.
+   */
+  constructor(parts, firstId) {
     this.#parts = parts;
+    this.firstId = firstId;
   }
 
   apply(delta) {

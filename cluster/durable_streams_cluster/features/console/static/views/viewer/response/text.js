@@ -4,13 +4,14 @@ import { parseExactly, splitArray } from "../json.js";
 import { decode } from "../rows.js";
 import { AgUiBuilder } from "./ag-ui.js";
 import { AiSdkBuilder } from "./ai-sdk.js";
+import { AiSdkChatBuilder } from "./ai-sdk-chat.js";
 import { PartList, toArray } from "./parts.js";
 import { ProviderBuilder } from "./providers.js";
 
 /** The event of a TanStack AI chat whose value is a copy of all retained events before it. */
 const COMPACTED = "durable-streams.compacted";
 /** Detection runs on every page of every stream, so it parses only the pages that match this. */
-const CHUNK_HINT = /"(delta|inputTextDelta|tool-input-available|MESSAGES_SNAPSHOT|durable-streams\.[\w-]+)"/;
+const CHUNK_HINT = /"(delta|inputTextDelta|tool-input-available|retained|MESSAGES_SNAPSHOT|durable-streams\.[\w-]+)"/;
 
 /** Return whether a page has text of an AI response. Errors do not count, because many other streams have them too. */
 export function hasResponseChunks(page, isJson) {
@@ -68,15 +69,16 @@ export class ResponseText {
 }
 
 function createBuilders(parts) {
-  return [new AiSdkBuilder(parts), new AgUiBuilder(parts), new ProviderBuilder(parts)];
+  return [new AiSdkBuilder(parts), new AiSdkChatBuilder(parts), new AgUiBuilder(parts), new ProviderBuilder(parts)];
 }
 
-function decodeMessages({ bytes }) {
+/** Return the text of each message in a page of a JSON stream. */
+export function decodeMessages({ bytes }) {
   return Array.from(splitArray(bytes), ([start, end]) => decode({ bytes, start, end }));
 }
 
 /** Return the JSON object in a message or a line, or null if it has none. */
-function parseChunk(message) {
+export function parseChunk(message) {
   const json = message.replace(/^data:/, "").trimStart();
   try {
     return json.startsWith("{") ? parseExactly(json) : null;

@@ -1,0 +1,83 @@
+/** The log of a job's attempts as plain text. See "Job streams" in the HTTP reference. */
+
+import { isText, PartList } from "./parts.js";
+import { decodeMessages, parseChunk } from "./text.js";
+
+/** @import { Part } from "./parts.js" */
+
+/** The escape sequences of a terminal, such as colors and links. The last one may be incomplete. */
+const ESCAPES = /\x1b(?:\[[0-?]*[ -/]*(?:[@-~]|$)|\][^\x07\x1b]*(?:\x07|\x1b\\?|$)|[ -/]*(?:[0-~]|$))/g;
+const LOG_HINT = /"\$attempt"/;
+
+/** Return whether a page has a part of a job's log. */
+export function hasJobLog(page) {
+  if (!LOG_HINT.test(new TextDecoder().decode(page.bytes))) return false;
+  const messages = decodeMessages(page).map(parseChunk);
+  return messages.some((message) => message?.$attempt && (isText(message.text) || isText(message.base64)));
+}
+
+/** The parts of the log in consecutive pages: one for each attempt, and one for the reason of its end. */
+export class JobLog {
+  parts = new PartList();
+  isCompacted = false;
+  /** @type {?AttemptLog} */
+  #attempt = null;
+
+  /** Add the log of the next page. */
+  add(page) {
+    for (const message of decodeMessages(page).map(parseChunk)) {
+      if (message?.$attempt) this.#apply(message);
+    }
+    this.#attempt?.render();
+  }
+
+  #apply({ $attempt: number, text, base64, status, reason }) {
+    if (!this.#attempt || status === "running") {
+      this.#attempt?.render();
+      this.#attempt = new AttemptLog(this.parts.add("Log", `Attempt ${Number(number)}`));
+    }
+    if (isText(text)) this.#attempt.write(new TextEncoder().encode(text));
+    if (isText(base64)) this.#attempt.write(decodeBase64(base64));
+    if (isText(reason)) this.parts.add("Error", status === "failed" ? "Failed" : "Interrupted").append(reason);
+  }
+}
+
+/** The text of one attempt. Its last line stays changeable, because a progress bar overwrites it. */
+class AttemptLog {
+  #part;
+  #decoder = new TextDecoder();
+  /** The text from the start of the last rendered line on. */
+  #text = "";
+  #lastLineLength = 0;
+
+  /** @param {Part} part */
+  constructor(part) {
+    this.#part = part;
+  }
+
+  write(bytes) {
+    this.#text += this.#decoder.decode(bytes, { stream: true });
+  }
+
+  render() {
+    const lines = this.#text.split("\n");
+    const visible = lines.map(renderLine);
+    this.#part.removeLast(this.#lastLineLength);
+    this.#part.append(visible.join("\n"));
+    this.#text = lines[lines.length - 1];
+    this.#lastLineLength = visible[visible.length - 1].length;
+  }
+}
+
+/** Return a line without escape sequences, and without the text that a carriage return has overwritten. */
+function renderLine(line) {
+  return line.replace(ESCAPES, "").split("\r").findLast(Boolean) ?? "";
+}
+
+function decodeBase64(text) {
+  try {
+    return Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
+  } catch {
+    return new TextEncoder().encode("\ufffd");
+  }
+}
