@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import json
 import os
 import secrets
 from collections import defaultdict
@@ -46,7 +47,7 @@ COOKIE = "ai-chat-session"  # All ports of a host share their cookies, so the na
 MODEL = os.environ.get("OPENAI_MODEL", "gpt-5.4-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
-RETRY_DELAY_S = int(os.environ.get("CHAT_RETRY_DELAY", "20"))
+RETRY_DELAY_S = float(os.environ.get("CHAT_RETRY_DELAY", "20"))
 PREFIXES = ["tenants/", "logins/", "deleted/", "answer-jobs/", "wakes/"]
 PROVIDER_ERRORS = {
     401: "The model provider has rejected the API key. Check OPENAI_API_KEY.",
@@ -243,6 +244,16 @@ async def queue_task(chat_id: TaskId, text: Field, user: User) -> None:
     except DurableStreamError:
         await chats.delete_chat(chat_id, tenant=user)  # Otherwise, the task would be listed as waiting forever.
         raise
+
+
+@app.get("/api/tasks/abandoned")
+async def list_abandoned_tasks(user: User) -> list[str]:
+    """Return the chat IDs of the newest tasks that have used up their attempts."""
+    try:
+        letters = await app.state.client.stream(f"{tenant_prefix(user)}tasks.dead-letters/{user}").read(tail=50)
+    except StreamNotFoundError:
+        return []
+    return [task["chatId"] for letter in letters.json() for task in json.loads(letter["data"])]
 
 
 @app.get("/")

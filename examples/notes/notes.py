@@ -67,6 +67,7 @@ def read_marks(notes: Text) -> dict[int, dict[str, Any]]:
     A mark is a set of formatting attributes on the ``@`` of a question, so it is invisible in the editor, moves with
     its character while others edit, and is deleted with it. The page sets ``submitted`` to the question's text when the
     user presses Enter. The agent sets ``question`` to the text that it answers, and ``id`` to identify that answer.
+    The page removes ``question`` if the user asks again after the answer was deleted or cut off.
     """
     marks = {}
     index = 0
@@ -128,6 +129,8 @@ async def answer_question(notes: Text, awareness: Awareness, question: re.Match[
     if end := find_answer_end(notes, answer_id, answer):
         del notes[byte_offset(notes, end) : byte_offset(notes, end + len(UNFINISHED))]
         move_cursor(notes, awareness, end)
+        start = next(start for start, mark in read_marks(notes).items() if mark.get("id") == answer_id)
+        set_mark(notes, start, {"question": question["text"]})  # The user may have pressed Enter again meanwhile.
 
 
 async def run_agent(notes: Text, awareness: Awareness) -> None:

@@ -24,6 +24,7 @@ from tests.e2e.test_ai_chat import (
     texts,
 )
 from tests.support.cluster_process import free_base_port
+from tests.support.fake_llm import raw_response, running_llm
 from tests.support.server_process import LOOPBACK, free_ports
 
 pytestmark = pytest.mark.nightly(part="browser")
@@ -120,3 +121,32 @@ async def test_task_that_the_queue_refuses_is_not_listed(url: str, example_dir: 
         await expect(tab, f"[{TASK_TEXT}, {ERRORS}.length]", [QUESTION, 1])
         assert (await fetch_json(tab, "/api/chat"))["chats"] == []
         await expect(tab, RUN_STATUSES, [])
+
+
+async def test_dashboard_says_that_the_agent_has_given_up(example_dir: Path, tmp_path: Path) -> None:
+    async with running_llm() as model:
+        model.raw_responses = [raw_response(400, [], b"")] * 100
+        env = {"CHAT_RETRY_DELAY": "0.001", "OPENAI_API_KEY": "none", "OPENAI_BASE_URL": f"{model.url}/3/v1"}
+        with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
+            async with logged_in(url, "alice", tmp_path) as (_, tab):
+                await submit(tab, ".agent form", text=QUESTION)
+                await expect(tab, texts(".abandoned"), ["The agent has given up on this task."])
+
+
+async def test_ended_run_is_never_shown_as_running_after_a_load(url: str, tmp_path: Path) -> None:
+    async with logged_in(url, "alice", tmp_path) as (_, tab):
+        await send_message(tab, QUESTION)
+        await expect(tab, RUN_STATUSES, ["finished"])
+        script = f"""window.seenStatuses = new Set()
+            const record = () => {RUN_STATUSES}.forEach((status) => seenStatuses.add(status))
+            new MutationObserver(record).observe(document, {{ subtree: true, childList: true, characterData: true }})"""
+        await tab.call("Page.enable")
+        await tab.call("Page.addScriptToEvaluateOnNewDocument", source=script)
+        await load(tab)
+        await tab.wait_until("seenStatuses.has('finished')")
+        assert not await tab.evaluate("seenStatuses.has('running')")
+
+
+async def test_login_returns_to_the_team_chat(url: str, tmp_path: Path) -> None:
+    async with logged_in(f"{url}/?team", "alice", tmp_path) as (_, tab):
+        assert await tab.evaluate(texts("main h2")) == ["Team chat"]

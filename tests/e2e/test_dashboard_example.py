@@ -180,6 +180,17 @@ async def test_reset_restarts_the_totals_and_keeps_the_chart_in_its_box(example_
         assert "Traceback" not in process.stderr, process.stderr
 
 
+async def test_chart_spreads_the_events_of_a_stall_over_its_duration(example_dir: Path, tmp_path: Path) -> None:
+    with examples.launch_example(example_dir, {}, f"--base-port={free_base_port(1)}") as (_, url):
+        async with running_browser(tmp_path) as browser:
+            tab = await browser.open_tab(url)
+            await tab.wait_until(f"document.querySelector('polyline') && {POINT_COUNT} > 0")
+            await tab.evaluate("for (const end = Date.now() + 8000; Date.now() < end; );")
+            await tab.wait_until(f"{POINT_COUNT} >= {await tab.evaluate(POINT_COUNT) + 6}")
+            # The devices send at most 144 events per second, and about 600 during the stall.
+            assert await tab.evaluate("Number(document.getElementById('peak').textContent)") < 250
+
+
 async def test_ctrl_c_with_an_open_page_prints_no_traceback(example_dir: Path, tmp_path: Path) -> None:
     with examples.launch_example(example_dir, {}, f"--base-port={free_base_port(1)}") as (process, url):
         async with running_browser(tmp_path) as browser:

@@ -14,6 +14,7 @@ from tests.e2e.test_ai_chat import ANSWERS, QUESTIONS, texts
 from tests.e2e.test_nextjs import ANSWER, IS_IDLE, SHOWS_LOGIN, TITLES, duplicate, log_in, wait_for_texts
 from tests.support import nginx
 from tests.support.cluster_process import free_base_port, kill, wait_for_exit
+from tests.support.fake_llm import raw_response, running_llm
 from tests.support.server_process import LOOPBACK, Process, free_ports
 
 pytestmark = pytest.mark.nightly(part="browser")
@@ -180,6 +181,50 @@ async def test_unsent_message_outlasts_a_switch_of_chats(site: Site, tmp_path: P
         assert await tab.evaluate(QUESTIONS) == ["Hello", "Second"]
         await click(tab, "Send again")
         await wait_for_texts(await duplicate(browser, tab), QUESTIONS, questions)
+
+
+async def test_discard_forgets_a_failed_edit(site: Site, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        await tab.evaluate(FAIL_NEXT_POST.format(status=429))
+        await click(tab, "Edit")
+        await click(tab, "Send", text="Edited")
+        await wait_for_texts(tab, UNSENT, ["Not sent"])
+        await click(tab, "Discard")
+        await tab.wait_until(f"{UNSENT}.length === 0 && {ALERT} === '' && {CAN_REGENERATE}")
+        await click(tab, "Send", text="Second")
+        await wait_for_texts(await duplicate(browser, tab), QUESTIONS, ["Hello", "Second"])
+
+
+async def test_drafts_outlast_a_switch_of_chats(site: Site, tmp_path: Path) -> None:
+    async with running_browser(tmp_path) as browser:
+        tab = await open_first_chat(browser, site)
+        await click(tab, "Edit")
+        await click(tab, "New chat", text="Edited")
+        await tab.wait_until(f"{QUESTIONS}.length === 0 && {MESSAGE_BOX}.value === ''")
+        await click(tab, "Hello", text="New draft")
+        await tab.wait_until(f"{MESSAGE_BOX}.value === 'Edited'")
+        await click(tab, "Send")
+        await wait_for_texts(tab, TITLES, ["Edited"])
+        await wait_for_texts(tab, QUESTIONS, ["Edited"])
+        await click(tab, "New chat")
+        await tab.wait_until(f"{MESSAGE_BOX}.value === 'New draft'")
+        await click(tab, "Edited")
+        await tab.wait_until(f"{QUESTIONS}.length === 1 && {MESSAGE_BOX}.value === ''")
+
+
+async def test_wrong_api_key_is_named_without_the_providers_text(nextjs_dir: Path, tmp_path: Path) -> None:
+    body = b'{"error": {"message": "Incorrect API key provided: sk-secret"}}'
+    async with running_llm() as model, running_browser(tmp_path) as browser:
+        model.raw_responses = [raw_response(401, [("content-type", "application/json")], body)]
+        env = {"OPENAI_API_KEY": "sk-secret", "OPENAI_BASE_URL": f"{model.url}/3/v1"}
+        with examples.launch_example(nextjs_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
+            tab = await browser.open_tab(url)
+            await log_in(tab, "alice", "wonderland")
+            await tab.wait_until(IS_HYDRATED)
+            await click(tab, "Send", text="Hello")
+            await tab.wait_until(ALERT)
+            assert await tab.evaluate(ALERT) == "The model provider has rejected the API key. Check OPENAI_API_KEY."
 
 
 async def test_sidebar_lists_an_unsent_chat_until_the_logout(site: Site, tmp_path: Path) -> None:

@@ -120,6 +120,26 @@ async def test_question_is_answered_once(tmp_path: Path, url: str) -> None:
         assert await read_text(tab) == "🎉\n@Ada, what?\nA remark\nAda: Nothing is left."
 
 
+async def test_question_is_asked_again_after_its_answer_was_deleted(tmp_path: Path, url: str) -> None:
+    async with open_notes(tmp_path, url, "@Ada, what?\n") as tab:
+        await tab.wait_until(contains_text("Nothing is left.\n"))
+        await press_key(tab, "End", 35, CTRL_MODIFIER)
+        for _ in "\nAda: Nothing is left.\n":
+            await press_key(tab, "Backspace", 8)
+        assert await tab.evaluate(EDITOR_TEXT) == "@Ada, what?"
+        await type_text(tab, "\n")
+        assert await read_text(tab) == "@Ada, what?\nAda: Nothing is left."
+
+
+async def test_enter_during_an_answer_causes_no_second_one(tmp_path: Path, url: str) -> None:
+    async with open_notes(tmp_path, url, f"@Ada, what?\n{TASK}") as tab:
+        await tab.wait_until(contains_text("Ada: 1"))
+        await press_key(tab, "Home", 36, CTRL_MODIFIER)
+        await press_key(tab, "End", 35)
+        await type_text(tab, "\n")
+        assert (await read_text(tab)).count(ANSWER) == 1
+
+
 async def test_question_above_other_lines_waits_for_enter(tmp_path: Path, url: str) -> None:
     async with open_notes(tmp_path, url, "\nLast line") as tab:
         await press_key(tab, "Home", 36, CTRL_MODIFIER)
@@ -150,6 +170,18 @@ async def test_crash_marks_the_answer_and_keeps_submitted_questions(tmp_path: Pa
 
             process.write_stdin("\n")
             await tab.wait_until(contains_text("@Ada, and now?\nAda: 20"))
+
+
+async def test_question_is_asked_again_after_a_crash(tmp_path: Path, example_dir: Path) -> None:
+    with examples.launch_example(example_dir, {}, f"--base-port={free_base_port(1)}") as (process, url):
+        async with open_notes(tmp_path, url, f"@Ada, what?\n{TASK * 3}") as tab:
+            await tab.wait_until(contains_text("Ada: 3 left: Buy"))
+            await asyncio.to_thread(wait_for_exit, [run_kill_command(process, "backend")])
+            await press_key(tab, "Home", 36, CTRL_MODIFIER)
+            await press_key(tab, "End", 35)
+            await type_text(tab, "\n")
+            process.write_stdin("\n")
+            await tab.wait_until(contains_text("@Ada, what?\nAda: 3"))
 
 
 async def test_ctrl_c_during_an_answer_prints_no_traceback(tmp_path: Path, example_dir: Path) -> None:

@@ -330,7 +330,24 @@ async def test_add_that_takes_effect_after_its_timeout_is_not_listed_as_unsaved(
             os.kill(pid, signal.SIGCONT)
             # The backend handles both requests concurrently.
             await expect(tab, f"{texts('li .title')}.sort()", sorted([*TITLES, "First", "Second"]))
-            await expect(tab, unsaved, [])
+            await expect(tab, f"[{unsaved}, {TYPED_TITLE}, Boolean({ALERT})]", [[], "", False])
+
+
+async def test_committed_task_stays_while_the_connector_is_down_for_long(board, tmp_path):
+    async with join_as("Kyle", board, tmp_path) as tab:
+        await tab.evaluate("""{
+            const original = setTimeout
+            window.timeoutCount = 0
+            window.setTimeout = (callback, ms, ...rest) => ms === 300_000
+                ? original(() => (timeoutCount++, callback()), 100)
+                : original(callback, ms, ...rest)
+        }""")
+        with board.connector_killed():
+            await add_task(tab, "Committed")
+            await tab.wait_until("timeoutCount > 0")
+            assert await tab.evaluate(texts("li .title")) == [*TITLES, "Committed"]
+        await tab.wait_until(IS_SETTLED)
+        await expect_titles(tab, [*TITLES, "Committed"])
 
 
 async def test_ctrl_c_with_an_open_page_prints_no_error(example_dir: Path, tmp_path: Path) -> None:

@@ -11,7 +11,8 @@ export const userHeaders = {}
 
 /** Throw the error of a request. If the session has ended, possibly in another tab, also open the login form. */
 function fail(error) {
-  if (error.status === 401 && !isDeletingAccount) location.replace("/?login")
+  // The login form returns to this chat.
+  if (error.status === 401 && !isDeletingAccount) location.replace(`/?login=${encodeURIComponent(location.search)}`)
   throw error
 }
 

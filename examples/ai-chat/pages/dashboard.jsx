@@ -47,7 +47,7 @@ async function followRuns({ url, prefix }, onChange, onError, signal) {
       runs.delete(path)
     }
     waitingTasks = []
-    for (const { path, createdAt } of page) {
+    for (const { path, createdAt, closed } of page) {
       // Each run is a stream of the AI SDK's chunks, at CHAT_ID/-/RESPONSE_ID.
       const [chatId, id] = path.slice(prefix.length).split("/-/")
       if (isTask(chatId) && !page.some((stream) => stream.path.startsWith(`${prefix}${chatId}/-/`))) {
@@ -55,7 +55,7 @@ async function followRuns({ url, prefix }, onChange, onError, signal) {
       }
       if (!id || runs.has(path)) continue
       const reading = new AbortController()
-      runs.set(path, { id, chatId, createdAt, reading, status: "running", text: "" })
+      runs.set(path, { id, chatId, createdAt, reading, status: closed ? "loading" : "running", text: "" })
       // A run that is deleted leaves with the next page.
       readRun(path, reading).catch((error) => [404, 410].includes(error.status) || onError(error))
     }
@@ -68,7 +68,7 @@ function applyChunk(run, chunk) {
   return { ...run, status: FINAL_STATUSES[chunk.type] ?? run.status }
 }
 
-export function Dashboard({ session, chats }) {
+export function Dashboard({ session, chats, abandonedIds }) {
   const [runs, setRuns] = useState() // It is undefined until the cluster has responded.
   const [error, setError] = useState()
   useEffect(() => {
@@ -78,6 +78,10 @@ export function Dashboard({ session, chats }) {
   }, [session])
   // The runs have the order of the chat list. A chat that is not listed yet comes first.
   const position = (run) => chats.findIndex((chat) => chat.id === run.chatId)
+  const isAbandoned = (run) =>
+    abandonedIds.includes(run.chatId) &&
+    ["failed", "waiting"].includes(run.status) &&
+    run === runs.find(({ chatId }) => chatId === run.chatId)
   return (
     <aside className="dashboard">
       <h2>
@@ -89,7 +93,7 @@ export function Dashboard({ session, chats }) {
         {[...(runs ?? [])]
           .sort((a, b) => position(a) - position(b))
           .map((run) => (
-            <Run key={run.id} {...run} title={chats[position(run)]?.title} />
+            <Run key={run.id} {...run} title={chats[position(run)]?.title} isAbandoned={isAbandoned(run)} />
           ))}
       </div>
       <TaskForm />
@@ -97,13 +101,14 @@ export function Dashboard({ session, chats }) {
   )
 }
 
-function Run({ chatId, title, status, text }) {
+function Run({ chatId, title, status, text, isAbandoned }) {
   return (
     <a className={`run ${status}`} href={pageUrl(chatId)}>
       <span className="title">{title || "New chat"}</span>
       <small>
         <b>{status}</b> · {isTask(chatId) ? "agent" : "chat"} · <data>{text.length}</data> characters
       </small>
+      {isAbandoned && <small className="abandoned">The agent has given up on this task.</small>}
       <p>{text.length > PREVIEW_LENGTH ? text.slice(-PREVIEW_LENGTH).replace(/^\S* /, "… ") : text}</p>
     </a>
   )

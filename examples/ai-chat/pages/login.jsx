@@ -3,6 +3,12 @@ import { textInput } from "examples-shared"
 import { useState } from "react"
 import { post } from "./api.js"
 
+/** Return to the chat that has required the login. Only the query is used, so the link cannot lead to another site. */
+function leave() {
+  const query = new URLSearchParams(new URLSearchParams(location.search).get("login"))
+  location.replace(query.has("team") ? "/?team" : `/?${query}`)
+}
+
 export function Login() {
   const [error, setError] = useState()
   const [isPending, setIsPending] = useState(false)
@@ -11,7 +17,7 @@ export function Login() {
     event.preventDefault() // A form's `action` would erase the fields, even after a failure.
     setError(undefined)
     setIsPending(true)
-    await post("/login", Object.fromEntries(new FormData(event.target))).then(() => location.replace("/"), setError)
+    await post("/login", Object.fromEntries(new FormData(event.target))).then(leave, setError)
     setIsPending(false)
   }
 

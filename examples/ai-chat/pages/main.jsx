@@ -51,9 +51,13 @@ function Sidebar({ session, chats, currentId, isTeam }) {
 
 function App({ session, chatId, isTeam }) {
   const [chats, setChats] = useState([])
+  const [abandonedIds, setAbandonedIds] = useState([])
   useEffect(() => {
     async function refresh() {
-      if (!document.hidden) await get("/chat").then((list) => setChats(list.chats), console.warn)
+      if (!document.hidden) {
+        await get("/chat").then((list) => setChats(list.chats), console.warn)
+        await get("/tasks/abandoned").then(setAbandonedIds, console.warn)
+      }
       setTimeout(refresh, LIST_INTERVAL_MS)
     }
     refresh() // This continues for the life of the page, as the component does.
@@ -62,7 +66,7 @@ function App({ session, chatId, isTeam }) {
     <>
       <Sidebar session={session} chats={chats} currentId={chatId} isTeam={isTeam} />
       <Conversation chatId={chatId} user={session.user} isTeam={isTeam} />
-      <Dashboard session={session} chats={chats} />
+      <Dashboard session={session} chats={chats} abandonedIds={abandonedIds} />
     </>
   )
 }

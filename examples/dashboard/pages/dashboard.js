@@ -5,7 +5,8 @@ import { connect } from "durable-streams-cluster"
 import { connectStreamDB } from "durable-streams-cluster/stream-db"
 import { fetchBehindProxy, loadJson, reportConnection } from "examples-shared"
 
-const CHART_SECONDS = 30
+const CHART_MS = 30_000
+const SAMPLE_MS = 1000
 // This schema accepts any row.
 const schema = { "~standard": { version: 1, vendor: "dashboard", validate: (value) => ({ value }) } }
 const samples = []
@@ -54,16 +55,34 @@ function renderTotals() {
   }
 }
 
+function takeSample() {
+  // While nothing arrives, the page cannot tell idle devices from a stall. What arrives next counts for that whole time.
+  const [previous, last] = samples.slice(-2)
+  if (last && last.sent === previous.sent && last.counted === previous.counted) samples.pop()
+  const atMs = performance.now()
+  samples.push({ atMs, sent: sum(sent, "events"), counted: sum(totals, "events") })
+  while (samples[1]?.atMs < atMs - CHART_MS) samples.shift()
+}
+
+/** Return the rate between each two samples. A total falls when its streams are deleted. */
+function listRates(name) {
+  return samples.slice(1).map((end, index) => {
+    const start = samples[index]
+    return { start, end, rate: (1000 * Math.max(0, end[name] - start[name])) / (end.atMs - start.atMs) }
+  })
+}
+
 function renderChart() {
   if (isReconnecting) return // The rates are unknown, not zero.
-  samples.push({ sent: sum(sent, "events"), counted: sum(totals, "events") })
-  if (samples.length > CHART_SECONDS + 1) samples.shift()
-  // A total falls when its streams are deleted.
-  const rates = (name) => samples.slice(1).map((sample, index) => Math.max(0, sample[name] - samples[index][name]))
-  const peak = Math.max(150, ...rates("sent"), ...rates("counted"))
+  takeSample()
+  const peak = Math.ceil(Math.max(150, ...[...listRates("sent"), ...listRates("counted")].map(({ rate }) => rate)))
   show("peak", peak)
+  const leftMs = Math.max(samples[0].atMs, samples.at(-1).atMs - CHART_MS)
   for (const name of ["sent", "counted"]) {
-    const points = rates(name).map((rate, second) => `${second / (CHART_SECONDS - 1)},${1 - rate / peak}`)
+    const points = listRates(name).flatMap(({ start, end, rate }) => {
+      const times = [Math.min(start.atMs + SAMPLE_MS, end.atMs), end.atMs]
+      return times.map((atMs) => `${Math.max(0, atMs - leftMs) / CHART_MS},${1 - rate / peak}`)
+    })
     document.querySelector(`polyline.${name}`).setAttribute("points", points.join(" "))
   }
 }
@@ -71,4 +90,4 @@ function renderChart() {
 totals.subscribeChanges(renderTotals)
 sent.subscribeChanges(renderTotals)
 renderTotals()
-setInterval(renderChart, 1000)
+setInterval(renderChart, SAMPLE_MS)

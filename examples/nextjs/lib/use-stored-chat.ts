@@ -1,7 +1,8 @@
 import { Chat, useChat } from "@ai-sdk/react"
+import type { UIMessage } from "ai"
 import { type ConnectionState, createChat } from "durable-streams-cluster/ai-sdk"
 import { reportConnection } from "examples-shared"
-import { useContext, useEffect, useMemo, useState } from "react"
+import { useContext, useEffect, useState } from "react"
 import { KeptChatsContext } from "./kept-chats"
 import { useUserFetch } from "./page-user"
 
@@ -9,16 +10,19 @@ type ChatError = Error & { statusCode?: number }
 
 /**
  * Like `useChat`, for a stored chat. `connection` becomes `denied` after a logout, or when a share link is revoked.
- * An outage is shown as a banner, and not as an `error`.
+ * An outage is shown as a banner, and not as an `error`. The component needs a new `key` for another `id`.
  */
 export function useStoredChat(id: string, { isShared = false } = {}) {
   const fetch = useUserFetch()
   const keptChats = useContext(KeptChatsContext)
-  const chat = useMemo(() => {
-    const opened = keptChats?.get(id) ?? createChat(Chat, isShared ? { shareId: id, fetch } : { id, fetch })
-    keptChats?.set(id, opened)
-    return opened
-  }, [id, isShared, fetch, keptChats])
+  function create(messages: UIMessage[] = []) {
+    const created = createChat(Chat, isShared ? { shareId: id, fetch } : { id, fetch, messages })
+    keptChats?.set(id, created)
+    return created
+  }
+  const [chat, setChat] = useState(() => keptChats?.get(id) ?? create())
+  // Unlike `setMessages`, a new `Chat` also forgets a failed request.
+  const resetTo = (messages: UIMessage[]) => setChat(create(messages))
   const { error, ...helpers } = useChat({ chat })
   const [report, setReport] = useState<{ chat: typeof chat; state: ConnectionState }>()
   const state = report?.chat === chat ? report.state : "loading"
@@ -33,7 +37,7 @@ export function useStoredChat(id: string, { isShared = false } = {}) {
     return () => reportConnection(chat, "closed")
   }, [chat, connection])
   const hidesError = connection === "reconnecting" || isOutage(error)
-  return { ...helpers, chat, connection, error: hidesError ? undefined : error }
+  return { ...helpers, chat, resetTo, connection, error: hidesError ? undefined : error }
 }
 
 /** Return whether a request has failed in the network or the server. `fetch` reports the former as a `TypeError`. */

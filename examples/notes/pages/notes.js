@@ -54,10 +54,18 @@ const submitOnEnter = EditorView.updateListener.of(({ transactions, changes, sta
   if (!transactions.some((transaction) => transaction.isUserEvent("input"))) return
   changes.iterChangedRanges((_oldFrom, _oldTo, from, to) => {
     for (let line = state.doc.lineAt(from); line.to < to; line = state.doc.line(line.number + 1)) {
-      if (line.text.startsWith("@")) notes.format(line.from, 1, { submitted: line.text.trimEnd() })
+      if (line.text.startsWith("@")) submit(line, state.sliceDoc(line.to))
     }
   })
 })
+
+/** Mark a question. Unless it has a complete answer, also remove the mark that keeps the agent from repeating it. */
+function submit(line, following) {
+  const [name] = line.text.slice(1).match(/\w*/)
+  const answers = following.split("\n@")[0].split(`\n${name}:`).slice(1)
+  const isAnswered = answers.some((answer) => !answer.includes("[unfinished]"))
+  notes.format(line.from, 1, { submitted: line.text.trimEnd(), ...(isAnswered ? {} : { question: null }) })
+}
 
 const access = new Compartment()
 let editor

@@ -119,19 +119,24 @@ function Board() {
 function TaskForm({ taskIds, setError }) {
   const field = useRef()
   const [unsaved, setUnsaved] = useState([])
+  const listed = unsaved.filter((task) => task.isListed)
   // A request that has timed out can still take effect.
   const stored = unsaved.find((task) => taskIds.includes(task.id))
   useEffect(() => {
-    if (stored) discard(stored)
+    if (!stored) return
+    discard(stored)
+    setError((error) => (error === stored.error ? undefined : error))
+    if (!stored.isListed && field.current.value === stored.title) field.current.value = ""
   }, [stored])
 
   function add(title) {
     const task = { id: crypto.randomUUID(), title }
     setError()
     postgres.actions.add(task).isPersisted.promise.catch((cause) => {
-      if (field.current.value) setUnsaved((tasks) => [...tasks, task])
-      else field.current.value = title
-      setError(`Cannot add “${title}”. ${cause.message}`)
+      const failed = { ...task, error: `Cannot add “${title}”. ${cause.message}`, isListed: field.current.value !== "" }
+      field.current.value ||= title
+      setUnsaved((tasks) => [...tasks, failed])
+      setError(failed.error)
     })
   }
 
@@ -156,7 +161,7 @@ function TaskForm({ taskIds, setError }) {
         <input ref={field} name="title" aria-label="Title" placeholder="Add a task" {...textInput} />
         <button type="submit">Add</button>
       </form>
-      {unsaved.map((task) => (
+      {listed.map((task) => (
         <p key={task.id} className="unsaved">
           Not added: <b>{task.title}</b>
           <button type="button" className="retry" onClick={() => retry(task)}>

@@ -50,7 +50,9 @@ export const postgres = connectStreamDB({
       (method) =>
       async ({ id, ...columns }) => {
         const { txid } = await request(method, `tasks/${encodeURIComponent(id)}`, columns)
-        await db.utils.awaitTxId(txid)
+        // The change is committed, so it stays visible however long the connector is down.
+        let hasArrived = false
+        while (!hasArrived && !db.error) hasArrived = await db.utils.awaitTxId(txid)
       }
     const { tasks } = db.collections
     return {

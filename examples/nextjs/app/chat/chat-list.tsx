@@ -5,7 +5,7 @@ import Link from "next/link"
 import { type ComponentProps, useContext, useEffect, useState } from "react"
 import { Button } from "@/app/button"
 import { textOf } from "@/app/message"
-import { KeptChatsContext } from "@/lib/kept-chats"
+import { DraftsContext, KeptChatsContext } from "@/lib/kept-chats"
 import { openChat, useChatId } from "@/lib/navigation"
 import { useUserFetch } from "@/lib/page-user"
 
@@ -59,9 +59,12 @@ function useUnsentChats(stored: ChatSummary[]) {
 }
 
 function ChatLink({ chatId, ...props }: { chatId?: string } & ComponentProps<"a">) {
+  const chats = useContext(KeptChatsContext)
+  const drafts = useContext(DraftsContext)
   function open(event: { preventDefault: () => void }) {
     event.preventDefault()
-    openChat(chatId)
+    // No list has a chat without messages, so "New chat" returns to its draft.
+    openChat(chatId ?? [...(drafts?.keys() ?? [])].find((id) => chats?.get(id)?.messages.length === 0))
   }
   return <Link {...props} href={chatId ? `/chat/${chatId}` : "/"} prefetch={false} onNavigate={open} />
 }

@@ -2,9 +2,10 @@
 import type { UIMessage } from "ai"
 import { hasOutage, isRefusal, textInput, watchOutage } from "examples-shared"
 import { redirect } from "next/navigation"
-import { useRef, useState, useSyncExternalStore } from "react"
+import { useContext, useEffect, useRef, useState, useSyncExternalStore } from "react"
 import { Button } from "@/app/button"
 import { Message, textOf } from "@/app/message"
+import { DraftsContext } from "@/lib/kept-chats"
 import { useChatId } from "@/lib/navigation"
 import { useStoredChat } from "@/lib/use-stored-chat"
 
@@ -16,10 +17,11 @@ export default function ChatPage() {
 }
 
 function Conversation({ id }: { id: string }) {
-  const { chat, messages, sendMessage, regenerate, stop, status, error, connection } = useStoredChat(id)
+  const { chat, messages, sendMessage, regenerate, resetTo, stop, status, error, connection } = useStoredChat(id)
   const isOffline = useSyncExternalStore(watchOutage, hasOutage, hasOutage)
   const messageBox = useRef<HTMLInputElement>(null)
-  const [editedId, setEditedId] = useState<string>()
+  const drafts = useContext(DraftsContext)
+  const [editedId, setEditedId] = useState(drafts?.get(id)?.editedId)
   const [refusedText, setRefusedText] = useState("")
   const [hasHadAnswer, setHasHadAnswer] = useState(false)
   // The backend stores a question together with the start of its answer, so any later question is unsent.
@@ -30,6 +32,15 @@ function Conversation({ id }: { id: string }) {
   if (answerIndex >= 0 && !hasHadAnswer) setHasHadAnswer(true)
   // Without an ID, `regenerate` would repeat a failed regeneration of an earlier answer.
   const regenerateLast = () => regenerate({ messageId: messages.at(-1)?.id })
+  useEffect(() => {
+    const box = messageBox.current
+    if (!box) return
+    box.value ||= drafts?.get(id)?.text ?? ""
+    drafts?.delete(id)
+    return () => {
+      if (box.value) drafts?.set(id, { text: box.value, editedId })
+    }
+  }, [drafts, id, editedId])
   if (connection === "denied") redirect("/login")
 
   async function send(text: string, messageId?: string) {
@@ -71,6 +82,9 @@ function Conversation({ id }: { id: string }) {
           {hasFailed(messages.at(-1)) && !isBusy && <Button label="Continue" onClick={() => sendMessage()} />}
           {messages.length > 0 && !isBusy && (
             <Button label={hasUnsent ? "Send again" : "Regenerate"} disabled={isOffline} onClick={regenerateLast} />
+          )}
+          {hasUnsent && !isBusy && (
+            <Button label="Discard" onClick={() => resetTo(messages.slice(0, answerIndex + 1))} />
           )}
         </section>
       </div>

@@ -6,6 +6,10 @@ import { useStoredChat } from "@/lib/use-stored-chat"
 /** A share ID needs no login, and allows only reading. */
 export default function SharePage() {
   const { id } = useParams<{ id: string }>()
+  return <SharedChat key={id} id={id} />
+}
+
+function SharedChat({ id }: { id: string }) {
   const { messages, error, connection } = useStoredChat(id, { isShared: true })
   if (connection === "denied") return <main role="alert">This chat is no longer shared.</main>
   return (

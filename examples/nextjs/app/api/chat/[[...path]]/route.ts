@@ -3,7 +3,7 @@ import { convertToModelMessages, stepCountIs, streamText } from "ai"
 import { createChatHandler } from "durable-streams-cluster/server/ai-sdk"
 import { after } from "next/server"
 import { cluster } from "@/lib/cluster"
-import { model, tools } from "@/lib/model"
+import { formatError, model, tools } from "@/lib/model"
 import { getUser } from "@/lib/session"
 
 const handler = createChatHandler({
@@ -22,8 +22,7 @@ const handler = createChatHandler({
   async generate({ messages, signal }) {
     const prompt = await convertToModelMessages(messages)
     const result = streamText({ model, tools, prompt, stopWhen: stepCountIs(5), abortSignal: signal })
-    // The text of an exception can contain secrets, and pages would show it.
-    return result.toUIMessageStream({ onError: () => "The answer failed." })
+    return result.toUIMessageStream({ onError: formatError })
   },
 })
 
