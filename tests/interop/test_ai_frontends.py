@@ -131,7 +131,7 @@ IMAGE_MESSAGE = {
 }
 
 
-def make_cases(package: str) -> list[dict[str, Any]]:
+def make_cases() -> list[dict[str, Any]]:
     """Return the arguments of ``check`` in pages.mjs."""
     cases: list[dict[str, Any]] = [
         {
@@ -152,8 +152,6 @@ def make_cases(package: str) -> list[dict[str, Any]]:
         *(
             {"name": name, "fails": name == "reported_error", "comparesStore": name != "activity"}
             for name in AGENT_EVENTS
-            # These need 1.x.
-            if package != "tanstack-0" or name not in ("shorthand", "approval", "subagent", *encrypted_values.ANSWERS)
         ),
     ]
     return [{"action": "continue", "fails": False, **case} for case in cases]
@@ -233,15 +231,8 @@ def server() -> Iterator[Server]:
         yield node
 
 
-@pytest.mark.parametrize(
-    ("package", "transport"),
-    [
-        pytest.param("tanstack-0", "official", marks=NIGHTLY),
-        pytest.param("tanstack-1", "official", marks=NIGHTLY),
-        ("tanstack-1", "chatConnection"),
-    ],
-)
-async def test_reloaded_page_equals_live_page(server: Server, package: str, transport: str) -> None:
+@pytest.mark.parametrize("transport", [pytest.param("official", marks=NIGHTLY), "chatConnection"])
+async def test_reloaded_page_equals_live_page(server: Server, transport: str) -> None:
     read_url = f"{server.url}/v1/stream"
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(Client(f"{LOOPBACK}:{server.ports['grpc']}"))
@@ -250,7 +241,7 @@ async def test_reloaded_page_equals_live_page(server: Server, package: str, tran
         backend = uvicorn.Server(uvicorn.Config(make_backend(helper), log_config=None, timeout_graceful_shutdown=1))
         serving = asyncio.create_task(backend.serve([listener]))
         backend_url = f"http://{LOOPBACK}:{listener.getsockname()[1]}"
-        arguments = [package, transport, backend_url, read_url, json.dumps(make_cases(package))]
+        arguments = [transport, backend_url, read_url, json.dumps(make_cases())]
         try:
             await asyncio.to_thread(npm.run_script, PROJECT / "pages.mjs", arguments, project=PROJECT)
         finally:

@@ -3,9 +3,9 @@
 import assert from "node:assert/strict";
 import { EventEmitter, once } from "node:events";
 import { test } from "node:test";
+import { ChatClient } from "@tanstack/ai-client";
 import { Cluster, tenantPrefix } from "durable-streams-cluster/server";
 import { chatConnection } from "durable-streams-cluster/tanstack";
-import { ChatClient } from "tanstack-1";
 import { API, Application, question, textOf, url, waitForApproval, waitForText } from "./application.mjs";
 import { eventually } from "./eventually.mjs";
 import { generate } from "./model.mjs";

@@ -1,10 +1,10 @@
 // `createChatHandler` and its pages in one process. The first argument of the process is the cluster's URL.
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
+import { ChatClient } from "@tanstack/ai-client";
 import { Cluster } from "durable-streams-cluster/server";
 import { createChatHandler } from "durable-streams-cluster/server/tanstack";
 import { chatConnection } from "durable-streams-cluster/tanstack";
-import { ChatClient } from "tanstack-1";
 import { eventually } from "./eventually.mjs";
 import { CLIENT_TOOLS, generate } from "./model.mjs";
 

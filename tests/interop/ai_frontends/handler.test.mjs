@@ -240,19 +240,6 @@ for (const tool of ["client_tool", "client_approval", "server_approval"]) {
   });
 }
 
-test("a visitor does not get the custom events at which TanStack AI 0.x executes a tool", async (t) => {
-  const names = ["tool-input-available", "approval-requested", "progress"];
-  const events = [...names.map((name) => ({ type: "CUSTOM", name, value: {} })), { type: "RUN_FINISHED" }];
-  const app = new Application(t, { generate: () => ReadableStream.from(events) });
-  const { offset } = await (await app.post([question("q", "text")])).json();
-  const { shareId } = await (await app.request("POST", "/chat/share")).json();
-  await eventually(async () => {
-    const received = await (await app.request("GET", `/shared/${shareId}/events?offset=${offset}`)).json();
-    const receivedNames = received.map(({ name }) => name).filter((name) => names.includes(name));
-    assert.deepEqual(receivedNames, ["progress"]);
-  });
-});
-
 for (const tool of ["server_tool", "client_tool"]) {
   test(`a shared view follows the answer after ${tool}`, async (t) => {
     const app = new Application(t);

@@ -3,11 +3,11 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport";
+import { ChatClient } from "@tanstack/ai-client";
 import { chatConnection } from "durable-streams-cluster/tanstack";
 import { eventually } from "./eventually.mjs";
 
-const [packageName, transport, backend, readUrl, cases] = process.argv.slice(2);
-const library = await import(packageName);
+const [transport, backend, readUrl, cases] = process.argv.slice(2);
 const isIdle = (status) => status === "ready" || status === "error";
 const route = (name, id) => `${backend}/${name}/${encodeURIComponent(id)}`;
 
@@ -23,16 +23,6 @@ function comparable(messages) {
   for (const message of copy) {
     if (JSON.stringify(message.metadata?.tanstack) === "{}") delete message.metadata.tanstack;
     if (JSON.stringify(message.metadata) === "{}") delete message.metadata;
-    if (packageName !== "tanstack-0") continue;
-    // Snapshots have the format of 1.x, which has more metadata and no step IDs.
-    delete message.metadata?.tanstack;
-    delete message.metadata?.error;
-    if (Object.keys(message.metadata ?? {}).length === 0) delete message.metadata;
-    for (const part of message.parts) {
-      delete part.stepId;
-      delete part.redacted;
-      if (part.type === "tool-result") delete part.metadata;
-    }
   }
   return copy;
 }
@@ -53,17 +43,15 @@ async function open(id, { tools, replay } = {}) {
       ? await connectOfficialTransport(id, replay)
       : { connection: chatConnection({ api: route("chats", id), url: readUrl }) };
   let isLoaded = transport === "official";
-  const chat = new library.ChatClient({ id, threadId: id, tools, onChunk: () => (isLoaded = true), ...options });
+  const chat = new ChatClient({ id, threadId: id, tools, onChunk: () => (isLoaded = true), ...options });
   chat.attach?.();
   chat.subscribe();
   await eventually(() => assert.ok(isLoaded));
-  // In a page that only watches, 0.x resets the status after the first run and never again.
-  const hasStatus = packageName !== "tanstack-0" || tools !== undefined;
   return {
     send: (content) => chat.sendMessage(content),
     regenerate: () => chat.reload(),
     messages: () => comparable(chat.getMessages()),
-    isBusy: () => chat.getIsLoading() || chat.getSessionGenerating() || (hasStatus && !isIdle(chat.getStatus())),
+    isBusy: () => chat.getIsLoading() || chat.getSessionGenerating() || !isIdle(chat.getStatus()),
     hasError: () => chat.getError() !== undefined,
     hasCurrentError: () => options.connection.currentError({ error: chat.getError() }) !== undefined,
     close: () => chat.unsubscribe(),
@@ -89,7 +77,7 @@ async function assertErrors(pages, expected) {
 
 // The backend pauses the first response of a chat halfway. `action` is the request that lets it continue or ends it.
 async function check({ name, action, fails, shows = [], message = "Hello", hasTool, regenerates, comparesStore }) {
-  const id = `${name}:${packageName} ä%41?#&+@${crypto.randomUUID()}`;
+  const id = `${name}: ä%41?#&+@${crypto.randomUUID()}`;
   const toolInputs = [];
   const execute = async (input) => {
     toolInputs.push(input);

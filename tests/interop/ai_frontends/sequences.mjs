@@ -6,8 +6,8 @@ import assert from "node:assert/strict";
 import { createHash, randomInt, randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport";
+import { ChatClient } from "@tanstack/ai-client";
 import { chatConnection } from "durable-streams-cluster/tanstack";
-import { ChatClient } from "tanstack-1";
 import { eventually } from "./eventually.mjs";
 
 const [language, seeds, cluster, ...backends] = process.argv.slice(2);

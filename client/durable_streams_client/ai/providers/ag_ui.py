@@ -1,4 +1,4 @@
-"""The encoder for AG-UI events, as TanStack AI 0.x and 1.x consume them."""
+"""The encoder for AG-UI events, as TanStack AI consumes them."""
 
 from collections.abc import Iterator
 from typing import Any, assert_never
@@ -20,7 +20,7 @@ class AgUiEncoder:
         self._last_part: events.BlockKind | None = None
         """The kind of the message's last part, or None for a tool call or result."""
         self._reasoning_id = ""
-        self._client_calls: dict[str, Chunk] = {}
+        self._client_call_ids: set[str] = set()
         self._metadata: dict[str, list[Chunk]] = {}
         """The sources and files. No AG-UI event makes TanStack AI add parts for them."""
 
@@ -63,7 +63,7 @@ class AgUiEncoder:
         return {"type": "TEXT_MESSAGE_END", "messageId": self._message_id}
 
     def _ensure_message(self) -> Iterator[Chunk]:
-        """Create the message. Without it, TanStack AI 0.x adds reasoning and calls to the previous response."""
+        """Create the message to which reasoning and calls belong, so that every reader gives it the same ID."""
         if not self._message_id:
             yield self._start_message()
             yield self._end_message()
@@ -77,9 +77,8 @@ class AgUiEncoder:
 
     def _start_reasoning(self, block: Block) -> Iterator[Chunk]:
         yield from self._ensure_message()
-        # TanStack AI 1.x recognizes redacted reasoning by this prefix, and 0.x separates reasoning parts by step.
+        # TanStack AI recognizes redacted reasoning by this prefix.
         self._reasoning_id = ("redacted_thinking-" if block.is_redacted else "") + uuid4().hex
-        yield {"type": "STEP_STARTED", "stepName": self._reasoning_id}
         yield {"type": "REASONING_START", "messageId": self._reasoning_id}
         yield {"type": "REASONING_MESSAGE_START", "messageId": self._reasoning_id, "role": "reasoning"}
 
@@ -90,7 +89,6 @@ class AgUiEncoder:
         yield {"type": "REASONING_MESSAGE_END", "messageId": self._reasoning_id}
         yield from _encode_signature("message", self._reasoning_id, block.signature)
         yield {"type": "REASONING_END", "messageId": self._reasoning_id}
-        yield {"type": "STEP_FINISHED", "stepName": self._reasoning_id}
 
     def _encode_tool_event(self, event: events.ToolEvent) -> Iterator[Chunk]:
         match event:
@@ -108,15 +106,15 @@ class AgUiEncoder:
                 }
             case events.ToolDelta(call, text):
                 yield {"type": "TOOL_CALL_ARGS", "toolCallId": call.id, "delta": text}
-            case events.ToolEnd(call, value, error):
+            case events.ToolEnd(call, _, error):
                 yield {"type": "TOOL_CALL_END", "toolCallId": call.id}
                 yield from _encode_signature("tool-call", call.id, call.signature)
                 if error:
                     yield self._encode_result(call, None, error)
                 elif not call.is_provider_executed:
-                    self._client_calls[call.id] = {"toolCallId": call.id, "toolName": call.name, "input": value}
+                    self._client_call_ids.add(call.id)
             case events.ToolResult(call, output, error):
-                self._client_calls.pop(call.id, None)
+                self._client_call_ids.discard(call.id)
                 yield self._encode_result(call, output, error)
 
     def _encode_result(self, call: ToolCall, output: Any, error: str) -> Chunk:
@@ -132,12 +130,10 @@ class AgUiEncoder:
             yield {**self._end_message(), "metadata": self._metadata}
 
     def _finish_run(self, finish: events.Finish) -> Iterator[Chunk]:
-        # TanStack AI 0.x runs a client tool on this event. 1.x runs every call without a result when the run finishes.
-        for call in self._client_calls.values():
-            yield {"type": "CUSTOM", "name": "tool-input-available", "value": call}
+        # TanStack AI runs every call without a result when the run finishes.
         # A run that ends in tools must finish with "stop". After "tool_calls", TanStack AI waits for another run. After
         # other reasons, it skips the client's tools, or sends a new request if the last part is a tool result.
-        ends_in_tools = self._client_calls or (self._message_id and self._last_part is None)
+        ends_in_tools = self._client_call_ids or (self._message_id and self._last_part is None)
         is_cut_off = finish.reason in ("length", "content-filter") and not ends_in_tools
         yield {
             "type": "RUN_FINISHED",

@@ -7,7 +7,7 @@ from durable_streams_client.ai.chats.fields import get_text
 from durable_streams_client.ai.tanstack.events import RESERVED_PREFIX, RESPONSE_ENDED, RESPONSE_STARTED, is_marker
 
 _RETAINED_PREFIXES = (RESERVED_PREFIX, "structured-output.")
-_RETAINED_NAMES = ("ui-resource", "approval-requested", "tool-input-available")
+_RETAINED_NAMES = ("ui-resource", "approval-requested")
 """The custom events that change messages or responses, apart from those with one of ``_RETAINED_PREFIXES``."""
 _REPLACEABLE_TYPES = ("ACTIVITY_SNAPSHOT", "ACTIVITY_DELTA", "MESSAGES_SNAPSHOT")
 

@@ -6,8 +6,7 @@ import { customName, RESPONSE_ENDED, RESPONSE_STARTED } from "./events.js";
 /** @import { Event } from "./events.js" */
 
 /** The custom events that change messages or responses. */
-const RETAINED_NAMES =
-  /^(durable-streams\.|structured-output\.|(ui-resource|approval-requested|tool-input-available)$)/;
+const RETAINED_NAMES = /^(durable-streams\.|structured-output\.|(ui-resource|approval-requested)$)/;
 const REPLACEABLE_TYPES = ["ACTIVITY_SNAPSHOT", "ACTIVITY_DELTA", "MESSAGES_SNAPSHOT"];
 
 /**

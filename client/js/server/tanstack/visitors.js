@@ -7,8 +7,6 @@ import { customEvent, customName, FAILED, MESSAGES_REPLACED, RESPONSE_ENDED, RES
 /** @import { Event } from "./events.js" */
 /** @import { Message, Part } from "./transcript.js" */
 
-/** The custom events for which the 0.x clients of TanStack AI execute tools and ask for approvals. */
-const TOOL_EVENT_NAMES = ["tool-input-available", "approval-requested"];
 /** `chat()` makes the text of a tool's exception its result, and that text can contain secrets. */
 const HIDDEN_OUTPUT = { error: "An error occurred." };
 
@@ -33,7 +31,7 @@ export function toVisitorHistory({ keep, messages, events, offset, lastResponseI
 
 /** @param {Event[]} events */
 export function toVisitorEvents(events) {
-  return events.filter((event) => !TOOL_EVENT_NAMES.includes(customName(event))).map(toVisitorEvent);
+  return events.map(toVisitorEvent);
 }
 
 /**
