@@ -48,7 +48,8 @@ def generate(directory: Path) -> None:
     """Check the types of a copy of the package, and write its generated files below ``directory``."""
     npm.copy_package(directory / PACKAGE)
     shutil.rmtree(directory / DECLARATIONS)
-    run_tool("tsc", "--project", PACKAGE, directory=directory)
+    for project in (PACKAGE, PACKAGE / "server"):
+        run_tool("tsc", "--project", project, directory=directory)
     delete_unreachable_declarations(directory / PACKAGE)
     options = ["--bundle", "--format=esm", "--log-level=warning", f"--banner:js={BUNDLE_BANNER}", f"--outfile={BUNDLE}"]
     run_tool("esbuild", PACKAGE / "durable-streams.js", *options, directory=directory)

@@ -267,11 +267,10 @@ export class AnswerWriter {
   }
 
   async #waitForTick() {
-    let timer;
-    await new Promise((resolve) => {
-      this.#wake = resolve;
-      timer = setTimeout(resolve, this.#intervalMs - (Date.now() % this.#intervalMs));
-    });
+    const { promise, resolve } = Promise.withResolvers();
+    this.#wake = resolve;
+    const timer = setTimeout(resolve, this.#intervalMs - (Date.now() % this.#intervalMs));
+    await promise;
     clearTimeout(timer);
   }
 

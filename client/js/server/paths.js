@@ -1,5 +1,5 @@
 // Stream paths. The rules are those of the Python SDK's `paths` module.
-import { encodeHex, encodeUtf8 } from "./encoding.js";
+import { encodeUtf8 } from "./encoding.js";
 
 const ESCAPE_PREFIX = "hex~";
 const SPECIAL_CHARACTER = /[/*\x00-\x1f\x7f\p{Surrogate}]|%2[Aa]/u;
@@ -24,7 +24,7 @@ export function tenantPrefix(tenant) {
  */
 export function escapeSegment(name) {
   if (!name.startsWith(ESCAPE_PREFIX) && !SPECIAL_CHARACTER.test(name) && ![".", "..", "-"].includes(name)) return name;
-  return ESCAPE_PREFIX + encodeHex([...name].flatMap(encodeCharacter));
+  return ESCAPE_PREFIX + Uint8Array.from([...name].flatMap(encodeCharacter)).toHex();
 }
 
 /**

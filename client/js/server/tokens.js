@@ -1,5 +1,5 @@
 // Offline minting of access tokens. The claims are those of the Python SDK's `tokens.mint`.
-import { encodeBase64Url, encodeUtf8 } from "./encoding.js";
+import { BASE64URL, encodeUtf8 } from "./encoding.js";
 import { encodePath } from "./paths.js";
 
 /** The subject of the tokens that the backend mints for itself. It owns the backend's subscriptions. */
@@ -80,7 +80,7 @@ async function createToken(key, { allow = [], subject = "", ttlSeconds = 3600, .
   const algorithm = { name: "HMAC", hash: "SHA-256" };
   const hmacKey = await crypto.subtle.importKey("raw", encodeUtf8(key), algorithm, false, ["sign"]);
   const signature = await crypto.subtle.sign(algorithm, hmacKey, encodeUtf8(signingInput));
-  return `${signingInput}.${encodeBase64Url(new Uint8Array(signature))}`;
+  return `${signingInput}.${new Uint8Array(signature).toBase64(BASE64URL)}`;
 }
 
 /**
@@ -118,5 +118,5 @@ function encodeScopePath(path) {
 
 /** @param {object} value */
 function encodeSegment(value) {
-  return encodeBase64Url(encodeUtf8(JSON.stringify(value)));
+  return encodeUtf8(JSON.stringify(value)).toBase64(BASE64URL);
 }

@@ -4,6 +4,7 @@
 """
 
 import argparse
+import re
 import shutil
 import subprocess
 import sys
@@ -23,6 +24,15 @@ PAGE = """\
 
 <!-- End of generated block -->
 """
+PARAMETER_TABLE = re.compile(r"(?m)^\| Parameter \|.*\n(?:\|.*\n)+")
+UNDESCRIBED_ROW = re.compile(r"(?m)^.*\| - \|\n")
+REDUNDANT = (
+    re.compile(r"(?m)^#+ Returns\n\n[^\n]+\n(?:\n(?=#|\*\*\*)|\Z)"),
+    re.compile(r"(?m)^#+ Parameters\n\n\| Parameter \| Type \|\n(?:\|.*\n)+\n?"),
+    re.compile(r"(?m)^\*\*\*\n\n"),
+    re.compile(r"(?m)^#+ Properties\n\n(?=\| Property)"),
+)
+"""The sections that only repeat a signature, the rules before headings, and the headings that a table repeats."""
 
 
 def list_entry_points() -> dict[str, Path]:
@@ -30,6 +40,14 @@ def list_entry_points() -> dict[str, Path]:
     manifest = npm.read_manifest(npm.JS_PACKAGE)
     exports = manifest["exports"]
     return {manifest["name"] + subpath.removeprefix("."): Path(exports[subpath]["default"]) for subpath in exports}
+
+
+def condense(page: str) -> str:
+    """Remove what a page's signatures already show, and format its tables like those of the other pages."""
+    page = PARAMETER_TABLE.sub(lambda table: UNDESCRIBED_ROW.sub("", table[0]), page)
+    for pattern in REDUNDANT:
+        page = pattern.sub("", page)
+    return re.sub(r"(?m)^\|(?: -+ \|)+$", lambda rule: "|" + "---|" * (rule[0].count("|") - 1), page).strip()
 
 
 def render() -> dict[Path, str]:
@@ -42,14 +60,15 @@ def render() -> dict[Path, str]:
         tempfile.TemporaryDirectory(dir=npm.packages(), prefix="typedoc-") as folder,
     ):
         npm.copy_package(Path(folder))
-        command: list[str | Path] = [typedoc, "--options", options, "--out", "pages", *entry_points.values()]
+        command: list[str | Path] = [typedoc, "--options", options, "--tsconfig", "server/tsconfig.json"]
+        command += ["--out", "pages", *entry_points.values()]
         if subprocess.run(command, cwd=folder, env=npm.environment(), check=False).returncode:
             sys.exit("typedoc failed. An entry point must export each type that its signatures name.")
         pages = {}
         for name, source in entry_points.items():
             page = source.with_suffix(".md")
             lines = Path(folder, "pages", page).read_text(encoding="utf-8").strip().splitlines()
-            pages[page] = PAGE.format(name=name, body="\n".join(line.rstrip() for line in lines))
+            pages[page] = PAGE.format(name=name, body=condense("".join(f"{line.rstrip()}\n" for line in lines)))
         return pages
 
 

@@ -9,7 +9,7 @@ import { sleep } from "../../connection/abort.js";
 import { ignoreMissing } from "../chats/errors.js";
 import { createId } from "../chats/store.js";
 import { ClusterError } from "../cluster.js";
-import { encodeBase64, encodeUtf8 } from "../encoding.js";
+import { encodeUtf8 } from "../encoding.js";
 import { LeaseKeeper } from "../lease-keeper.js";
 import { createSubscription, runWorker } from "../subscriptions/worker.js";
 
@@ -177,7 +177,7 @@ export class AnswerRecovery {
       ...JOB_HEADERS,
       "Stream-Lease-Duration": leaseSeconds.toFixed(3),
       // IDs can have characters that a header cannot carry as text.
-      "Stream-Lease-Final-Message": `:${encodeBase64(encodeUtf8(JSON.stringify(job)))}:`,
+      "Stream-Lease-Final-Message": `:${encodeUtf8(JSON.stringify(job)).toBase64()}:`,
     };
     await this.#cluster.send("PUT", path, { headers, ...WRITE_TIMEOUTS });
   }

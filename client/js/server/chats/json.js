@@ -1,5 +1,4 @@
 // The JSON of requests and responses: bounded reading, validation and comparison.
-import { encodeUtf8 } from "../encoding.js";
 import { NO_STORE, RequestError } from "./errors.js";
 import {
   exceedsKeyCount,
@@ -19,7 +18,6 @@ const MAX_REQUEST_VALUES = 1_000_000;
 const MAX_EXTREME_NUMBERS = 100_000;
 const MIN_ORDINARY_NUMBER = 1e-50;
 const MAX_ORDINARY_NUMBER = 1e50;
-const UTF8_DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /**
  * Return a response that no cache may store. Without a value, its status is 204.
@@ -301,10 +299,5 @@ export function copyJson(value) {
 export function replaceLoneSurrogates(value) {
   // A reviver is slow for many surrogates or values. Building the objects key by key is slow if the order of their keys
   // varies, and V8 then allocates 12 KB for an object as small as `{"1000": 0}`.
-  return JSON.parse(JSON.stringify(value, (_key, item) => (typeof item === "string" ? toWellFormed(item) : item)));
-}
-
-/** @param {string} text */
-function toWellFormed(text) {
-  return /\p{Surrogate}/u.test(text) ? UTF8_DECODER.decode(encodeUtf8(text)) : text;
+  return JSON.parse(JSON.stringify(value, (_key, item) => (typeof item === "string" ? item.toWellFormed() : item)));
 }

@@ -20,10 +20,10 @@ export class Notification {
    */
   async wait(signal) {
     if (!this.#isSet && !signal.aborted) {
-      await new Promise((resolve) => {
-        this.#wake = () => resolve(undefined);
-        signal.addEventListener("abort", this.#wake);
-      });
+      const { promise, resolve } = Promise.withResolvers();
+      this.#wake = () => resolve(undefined);
+      signal.addEventListener("abort", this.#wake);
+      await promise;
       signal.removeEventListener("abort", this.#wake);
     }
     signal.throwIfAborted();

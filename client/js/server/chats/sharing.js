@@ -3,7 +3,7 @@
 // A share ID is a `Share` under authenticated encryption, so it hides the tenant, and a forged one costs the cluster
 // nothing. The HMAC of the plaintext is the synthetic IV for AES-CTR, which gives each share exactly one ID.
 // Only the cluster knows whether a share was revoked. The process therefore remembers the revoked IDs.
-import { decodeBase64Url, encodeBase64Url, encodeUtf8 } from "../encoding.js";
+import { BASE64URL, encodeUtf8 } from "../encoding.js";
 import { RequestError } from "./errors.js";
 import { digest } from "./store.js";
 
@@ -99,7 +99,7 @@ export class ShareAuthority {
     const { macKey, cipherKey } = await this.#getKeys();
     const iv = new Uint8Array(await crypto.subtle.sign("HMAC", macKey, plaintext)).slice(0, IV_BYTES);
     const ciphertext = new Uint8Array(await crypto.subtle.encrypt(counterMode(iv), cipherKey, plaintext));
-    return encodeBase64Url(Uint8Array.from([...iv, ...ciphertext]));
+    return Uint8Array.from([...iv, ...ciphertext]).toBase64(BASE64URL);
   }
 
   /**
@@ -109,7 +109,7 @@ export class ShareAuthority {
   async #decrypt(shareId) {
     let bytes;
     try {
-      bytes = decodeBase64Url(shareId);
+      bytes = Uint8Array.fromBase64(shareId, BASE64URL);
     } catch {
       return undefined;
     }

@@ -8,10 +8,9 @@
 // therefore a deletion, which needs neither disk space nor quota. A marker has no TTL, because the chat's readers would
 // not renew it. The next listing deletes the marker of an expired chat.
 import { ClusterError, headStream } from "../cluster.js";
-import { encodeHex, encodeUtf8 } from "../encoding.js";
+import { encodeUtf8 } from "../encoding.js";
 import { escapeSegment, tenantPrefix, unescapeSegment } from "../paths.js";
 import { ignoreMissing, RequestError } from "./errors.js";
-import { replaceLoneSurrogates } from "./json.js";
 
 /** @import { ChatSummary } from "../../chat-list.js" */
 /** @import { ListedStream } from "../../connection/listing.js" */
@@ -55,7 +54,7 @@ const TTL_CHANGE_TIMEOUT_MS = 5000;
 
 /** Return 32 random hexadecimal digits. */
 export function createId() {
-  return encodeHex(crypto.getRandomValues(new Uint8Array(16)));
+  return crypto.getRandomValues(new Uint8Array(16)).toHex();
 }
 
 /** The chats of all tenants, for one frontend. */
@@ -472,7 +471,7 @@ export function childPath(chat, name) {
  * @param {string} text
  */
 export async function digest(text) {
-  return encodeHex(new Uint8Array(await crypto.subtle.digest("SHA-256", encodeUtf8(text))));
+  return new Uint8Array(await crypto.subtle.digest("SHA-256", encodeUtf8(text))).toHex();
 }
 
 /**
@@ -486,7 +485,7 @@ function markerPath(chat, nonce) {
 /** @param {string} text */
 function shorten(text) {
   const characters = [...text.slice(0, 2 * MAX_TITLE_CHARACTERS)].slice(0, MAX_TITLE_CHARACTERS);
-  return replaceLoneSurrogates(characters.join(""));
+  return characters.join("").toWellFormed();
 }
 
 /**

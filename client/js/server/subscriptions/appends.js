@@ -1,6 +1,6 @@
 // The messages of one append, and their dead letters. Checksums and letters have the formats of the Python worker.
 import { ClusterError, createJsonStream } from "../cluster.js";
-import { encodeBase64, encodeHex, encodeUtf8 } from "../encoding.js";
+import { encodeUtf8 } from "../encoding.js";
 
 const [QUOTE, BACKSLASH, COMMA, OPEN_ARRAY, CLOSE_ARRAY, OPEN_OBJECT, CLOSE_OBJECT] = encodeUtf8('"\\,[]{}');
 /** The whitespace of JSON has this or a lower value. */
@@ -74,7 +74,7 @@ export class Append {
       const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(message);
       return { data: this.#separators ? `[${text}]` : text };
     } catch {
-      return { data_base64: encodeBase64(message) };
+      return { data_base64: message.toBase64() };
     }
   }
 }
@@ -92,7 +92,7 @@ export async function writeDeadLetter(cluster, path, append, checkpoint, options
   // Tenants can read their dead letters, and an error's message may contain secrets. Keep only its name.
   const letter = { id, attempts: checkpoint.failures, error: checkpoint.error.split(/[:;]/)[0] };
   const digest = new Uint8Array(await crypto.subtle.digest("SHA-256", encodeUtf8(id)));
-  const headers = { "Producer-Id": encodeHex(digest), "Producer-Epoch": "0", "Producer-Seq": "0" };
+  const headers = { "Producer-Id": digest.toHex(), "Producer-Epoch": "0", "Producer-Seq": "0" };
   /** @param {object} fields */
   const appendOnce = (fields) =>
     cluster.request("POST", path, { ...options, headers, body: JSON.stringify([{ ...letter, ...fields }]) });

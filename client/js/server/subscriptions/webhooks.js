@@ -1,7 +1,7 @@
 // Verification and processing of the webhook requests that subscriptions send (PROTOCOL 7.1).
 
 import { ClusterError } from "../cluster.js";
-import { decodeBase64Url } from "../encoding.js";
+import { BASE64URL } from "../encoding.js";
 import { resolveOptions } from "./options.js";
 import { Pool } from "./pool.js";
 import { BRIEF, REQUEST_TIMEOUT_MS, subscriptionUrl } from "./requests.js";
@@ -101,7 +101,7 @@ export class WebhookReceiver {
     const key = await this.#getKey(keyId);
     const body = await readBody(request);
     const signed = await new Blob([`${timestamp}.`, body]).arrayBuffer();
-    if (!(await crypto.subtle.verify("Ed25519", key, decodeBase64Url(signature), signed))) {
+    if (!(await crypto.subtle.verify("Ed25519", key, Uint8Array.fromBase64(signature, BASE64URL), signed))) {
       throw new WebhookVerificationError("invalid webhook signature");
     }
     const wake = JSON.parse(await body.text());
@@ -150,7 +150,8 @@ export class WebhookReceiver {
     const response = await this.#cluster.request("GET", "__ds/jwks.json", { timeoutMs: REQUEST_TIMEOUT_MS });
     const keys = new Map();
     for (const { kid, x } of (await response.json()).keys) {
-      keys.set(kid, await crypto.subtle.importKey("raw", decodeBase64Url(x), "Ed25519", false, ["verify"]));
+      const publicKey = Uint8Array.fromBase64(x, BASE64URL);
+      keys.set(kid, await crypto.subtle.importKey("raw", publicKey, "Ed25519", false, ["verify"]));
     }
     this.#keys = keys;
   }
