@@ -14,6 +14,7 @@ import sys
 import time
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from itertools import batched
 
 import uvloop
 
@@ -189,8 +190,8 @@ async def worker(client: MessageClient, load: Load) -> Measurement:
     await client.create_queue(load.batch_size)
     messages = [MESSAGE % number for number in range(max(1, load.stored // load.writers))]
     appends = [(stream, message) for message in messages for stream in streams]
-    for start in range(0, len(appends), load.window):
-        await asyncio.gather(*(client.append(*append) for append in appends[start : start + load.window]))
+    for window in batched(appends, load.window, strict=False):
+        await asyncio.gather(*(client.append(*append) for append in window))
     received: dict[str, list[bytes]] = defaultdict(list)
 
     async def run() -> int:

@@ -17,7 +17,7 @@ from durable_streams_cluster.common.errors import DataLoss, Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.write_once import WriteOnce
-from durable_streams_cluster.config.node import Config, Member
+from durable_streams_cluster.config.node import Config, InitialMember
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.features.interface import Contribution, Feature, NodeContext
@@ -242,7 +242,9 @@ class NodeProcess:
             CONFIG if store is None else replace(CONFIG, bucket="s3://simulated", erase_within_s=store.erase_within_s),
             node=node.name,
             pack_after_s=node.world.pack_after_s,
-            initial_cluster=tuple(Member(name, parse_address(address)) for name, address in node.initial.items()),
+            initial_cluster=tuple(
+                InitialMember(name, parse_address(address)) for name, address in node.initial.items()
+            ),
             join=tuple(map(parse_address, node.join)),
             moved_from=tuple(map(parse_address, node.moved_from)),
         )

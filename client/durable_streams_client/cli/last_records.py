@@ -20,7 +20,7 @@ _UTF8_CONTINUATION = re.compile(rb"[\x80-\xbf]{0,3}")
 _POSITION = re.compile(r"(?P<offset>[0-9]{16}_[0-9]{16})(\+(?P<skip>[0-9]{1,16}))?")
 
 
-class Position(NamedTuple):
+class RecordPosition(NamedTuple):
     """A position that may be inside an append. Its text form is ``OFFSET`` or ``OFFSET+SKIP``."""
 
     offset: Offset
@@ -45,7 +45,7 @@ class Selection:
 
     page: Page
     """All selected data. Its offsets are the text forms of positions."""
-    start: Position
+    start: RecordPosition
     is_line_cut: bool = False
     """Whether the first line lacks its beginning, because it is longer than ``MAX_LINE_MIB``."""
 
@@ -69,7 +69,7 @@ async def select_last(stream: Stream, tail: Page, count: int, before: str | None
         ValueError: ``before`` is not a position in this stream.
         RetentionGoneError: The data at ``before`` is no longer retained.
     """
-    end = Position(tail.next_offset) if before is None else Position.parse(before)
+    end = RecordPosition(tail.next_offset) if before is None else RecordPosition.parse(before)
     empty = replace(tail, offset=str(end), next_offset=str(end), closed=tail.closed and str(end) == tail.next_offset)
     if count == 0:
         return Selection(empty, end)
@@ -78,7 +78,7 @@ async def select_last(stream: Stream, tail: Page, count: int, before: str | None
     return await select(reader, count, empty)
 
 
-async def read_from(stream: Stream, start: Position, limit: int) -> Page:
+async def read_from(stream: Stream, start: RecordPosition, limit: int) -> Page:
     """Read one page from a position. It ends with the append that brings it to ``limit`` messages or appends."""
     page = await stream.read(start.offset, limit=limit)
     if not start.skip:
@@ -95,7 +95,7 @@ async def read_from(stream: Stream, start: Position, limit: int) -> Page:
 class _BackwardReader:
     """A reader of consecutive pages, from the newest to the oldest."""
 
-    def __init__(self, stream: Stream, end: Position) -> None:
+    def __init__(self, stream: Stream, end: RecordPosition) -> None:
         self._stream = stream
         self._end = end
         self.position = end
@@ -117,11 +117,11 @@ class _BackwardReader:
                 raise
             self.at_start = True  # The stream was trimmed after the previous page.
             return None
-        self.position = Position(page.offset)
+        self.position = RecordPosition(page.offset)
         self.at_start = page.at_start
         return page
 
-    async def locate_byte(self, page: Page, index: int) -> Position:
+    async def locate_byte(self, page: Page, index: int) -> RecordPosition:
         """Return the position of the byte at ``index`` in a text page that ``read`` has returned.
 
         The position refers to the append that holds the byte, so it stays valid if older appends are trimmed. Offsets
@@ -129,18 +129,18 @@ class _BackwardReader:
         """
         is_partial_append = self._end.skip > 0 and page.offset == self._end.offset
         if index == 0 or is_partial_append:
-            return Position(page.offset, index)
+            return RecordPosition(page.offset, index)
         end = page.next_offset
         remaining_bytes = len(page.data) - index
         while remaining_bytes:
             append = await self._read_before(end, 1)
             if len(append.data) >= remaining_bytes:
-                return Position(append.offset, len(append.data) - remaining_bytes)
+                return RecordPosition(append.offset, len(append.data) - remaining_bytes)
             # The newest append fits, so the server returns only whole appends.
             appends = await self._read_before(end, MAX_READ_COUNT, remaining_bytes)
             remaining_bytes -= len(appends.data)
             end = appends.offset
-        return Position(end)
+        return RecordPosition(end)
 
     async def _read_partial_append(self) -> Page:
         """Read the part of an append that precedes ``position``."""
@@ -165,7 +165,7 @@ async def _select_messages(reader: _BackwardReader, count: int, empty: Page) -> 
     while len(newest_first) < count and (page := await reader.read(count - len(newest_first))):
         newest_first += reversed(split_messages(page))
     # The server rounds a count up to whole appends, so all the excess is in the oldest append.
-    start = Position(reader.position.offset, max(0, len(newest_first) - count))
+    start = RecordPosition(reader.position.offset, max(0, len(newest_first) - count))
     bodies = tuple(reversed(newest_first[:count]))
     return Selection(
         replace(empty, bodies=bodies, offset=str(start), at_start=reader.at_start and not start.skip), start

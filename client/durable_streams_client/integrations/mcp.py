@@ -60,7 +60,7 @@ class _LastEvent(NamedTuple):
     response_id: int | str | None = None
 
 
-class _Session:
+class _McpSession:
     """The state of one MCP session in this process."""
 
     def __init__(self, prefix: str | Callable[[Request], str], opening_request: Request, guard: CreationGuard) -> None:
@@ -147,7 +147,7 @@ class _Request:
     event has reached the middleware.
     """
 
-    session: _Session
+    session: _McpSession
     has_replayed: bool = False
     priming_id: str | None = None
     """The ID of the priming event, during the handover."""
@@ -202,7 +202,7 @@ class DurableStreamsEventStore(EventStore):
         self._ttl_s = ttl_s
         self._timeout_s = client.session.timeout()
         # The context of a session's tasks keeps its entry alive, so the entry disappears when the session ends.
-        self._sessions: WeakValueDictionary[str, _Session] = WeakValueDictionary()
+        self._sessions: WeakValueDictionary[str, _McpSession] = WeakValueDictionary()
 
     def middleware(self, app: ASGIApp) -> ASGIApp:
         """Wrap an ASGI application, so that this store knows the MCP session of each request.
@@ -288,7 +288,7 @@ class DurableStreamsEventStore(EventStore):
         request.has_replayed = True
         return stream_id
 
-    async def _replay(self, session: _Session, stream_id: str, last_seq: int, send_callback: EventCallback) -> None:
+    async def _replay(self, session: _McpSession, stream_id: str, last_seq: int, send_callback: EventCallback) -> None:
         stream = self._get_stream(session)
         offset = await _find_offset(stream, last_seq)
         while True:
@@ -316,7 +316,7 @@ class DurableStreamsEventStore(EventStore):
         session = self._sessions.get(session_id or "")
         if session is None:
             guard = CreationGuard(self._ttl_s, self._timeout_s, "only a new MCP session can store events again")
-            session = _Session(self._prefix, Request(scope), guard)
+            session = _McpSession(self._prefix, Request(scope), guard)
         elif scope["method"] == "POST":
             session.guard.reset_if_expired()
         request = _Request(session)
@@ -370,10 +370,10 @@ class DurableStreamsEventStore(EventStore):
         interval_s = self._ttl_s / RENEWALS_PER_TTL if self._ttl_s else RECHECK_INTERVAL_S
         session.calls[call_id].start(interval_s - session.guard.idle_s)
 
-    def _get_stream(self, session: _Session) -> Stream:
+    def _get_stream(self, session: _McpSession) -> Stream:
         return self._client.stream(session.path, content_type="application/json")
 
-    async def _append(self, session: _Session, seq: int, record: bytes) -> None:
+    async def _append(self, session: _McpSession, seq: int, record: bytes) -> None:
         """Append a record unless an earlier attempt has stored it. The session's first record creates the stream."""
         stream = self._get_stream(session)
         append = partial(stream.append, record, stream_seq=f"{seq:016}")

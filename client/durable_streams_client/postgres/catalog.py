@@ -130,7 +130,7 @@ class Attribute(msgspec.Struct, frozen=True):
     labels: frozenset[str]
 
 
-class Member(msgspec.Struct, frozen=True):
+class TableMember(msgspec.Struct, frozen=True):
     """A synced table or one of its partitions. ``name`` is qualified and quoted."""
 
     oid: int
@@ -202,7 +202,7 @@ class Table(msgspec.Struct, frozen=True):
     key: tuple[str, ...]
     operator_schemas: tuple[str, ...]
     attributes: tuple[Attribute, ...]
-    members: tuple[Member, ...]
+    members: tuple[TableMember, ...]
     has_unsynced_children: bool
     is_published_with_schema: bool
     has_published_ancestor: bool

@@ -11,7 +11,7 @@ from durable_streams_client.errors import DurableStreamError, PostgresSyncError,
 from durable_streams_client.postgres import preflight
 from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.encoding import JSON
-from durable_streams_client.postgres.session import Session
+from durable_streams_client.postgres.session import SyncSession
 from durable_streams_client.postgres.source import Source
 from durable_streams_client.postgres.status import SyncStatus, get_unix_time_s
 from durable_streams_client.postgres.tasks import SessionInterruptedError
@@ -93,7 +93,7 @@ class PostgresConnector:
         await preflight.check_server(self._config)
         async with Source.open(self._config, self.status) as source:
             await source.acquire_lock(self._client.stream(self._config.control_path, content_type=JSON))
-            await race(Session(self._client, self._config, source, self.status).run(), source.keep_lock())
+            await race(SyncSession(self._client, self._config, source, self.status).run(), source.keep_lock())
 
 
 def _is_transient(error: Exception) -> bool:

@@ -30,7 +30,7 @@ COMPACTION_KEY = "compact-state"
 _EVENTS_PER_APPEND = 200
 
 
-class Checkpoint(msgspec.Struct, frozen=True):
+class SlotCheckpoint(msgspec.Struct, frozen=True):
     """The point from which replication resumes. The slot never advances beyond it.
 
     Attributes:
@@ -69,7 +69,7 @@ class SourceState:
     """The state of the server that decides whether replication can resume.
 
     Attributes:
-        source: The same identity as in ``Checkpoint``.
+        source: The same identity as in ``SlotCheckpoint``.
         server_start: The time at which the server started.
         wal_lsn: The end of the WAL.
         slot_lsn: The position that the slot has confirmed, or None if the slot is missing or invalidated.
@@ -81,7 +81,7 @@ class SourceState:
     slot_lsn: int | None
 
 
-def find_gap(checkpoint: Checkpoint | None, state: SourceState) -> str | None:
+def find_gap(checkpoint: SlotCheckpoint | None, state: SourceState) -> str | None:
     """Return why the slot cannot continue from the checkpoint, or None if it can."""
     if checkpoint is None:
         return "the control stream has no checkpoint"
@@ -116,7 +116,7 @@ class ControlStream:
         self._unsaved: dict[str, bytes] = {}
         self._lock = asyncio.Lock()
         self.epoch = 0
-        self.checkpoint: Checkpoint | None = None
+        self.checkpoint: SlotCheckpoint | None = None
         self.tables: dict[str, TableState] = {}
         self.streams: dict[str, bool] = {}
         self.repairs: set[str] = set()
@@ -144,7 +144,7 @@ class ControlStream:
         self._set("epoch", {"number": max(min_epoch, self.epoch + 1)})
         await self.save()
 
-    def set_checkpoint(self, checkpoint: Checkpoint) -> None:
+    def set_checkpoint(self, checkpoint: SlotCheckpoint) -> None:
         """Replace the checkpoint."""
         if checkpoint != self.checkpoint:
             self._set("checkpoint", checkpoint)
@@ -199,7 +199,7 @@ class ControlStream:
         if kind == "epoch":
             self.epoch = value["number"]
         elif kind == "checkpoint":
-            self.checkpoint = msgspec.convert(value, Checkpoint)
+            self.checkpoint = msgspec.convert(value, SlotCheckpoint)
         elif kind == "stream":
             self.streams[name] = value["has_gap"]
         elif kind == "table" and value is None:

@@ -15,14 +15,14 @@ from durable_streams_client.types import Offset
 MAX_POSITION_BYTES = 256
 """An upper bound for the size of a position event."""
 WHOLE_TRANSACTION = 2**53 - 1
-"""The ``Position.change`` of a complete transaction. It is the largest integer that JavaScript can represent safely.
+"""The ``change`` of a complete transaction. It is the largest integer that JavaScript can represent safely.
 
 A later session may find more changes in the same transaction, because it syncs a table that was ignored before. It
 must leave those to the table's snapshot, or the transaction would span two appends.
 """
 
 
-class Position(msgspec.Struct, frozen=True):
+class SyncPosition(msgspec.Struct, frozen=True):
     """The point up to which a stream contains the database's changes. It is the last event of each append.
 
     Attributes:
@@ -49,13 +49,13 @@ def encode_bookkeeping(key: str, value: Any) -> bytes:
     return msgspec.json.encode(build_change("delete" if value is None else "upsert", BOOKKEEPING_TYPE, key, value))
 
 
-async def read_position(stream: Stream, key: str, before: Offset) -> Position | None:
+async def read_position(stream: Stream, key: str, before: Offset) -> SyncPosition | None:
     """Read backward from ``before``, and return the last position, or None if the stream has none."""
     async for page in stream.read_backward(10, before=before):
         for event in reversed(decode_events(page.data.strip()[1:-1])):
             if (event.type, event.key) == (BOOKKEEPING_TYPE, key):
                 with contextlib.suppress(msgspec.DecodeError):
-                    return msgspec.json.decode(event.value, type=Position)
+                    return msgspec.json.decode(event.value, type=SyncPosition)
                 return None
     return None
 

@@ -12,7 +12,7 @@ from durable_streams_client.errors import PermissionDeniedError, StreamNotFoundE
 from durable_streams_client.postgres import preflight
 from durable_streams_client.postgres.batching import RowChange
 from durable_streams_client.postgres.config import SyncConfig
-from durable_streams_client.postgres.control import Checkpoint, ControlStream, SourceState, find_gap
+from durable_streams_client.postgres.control import ControlStream, SlotCheckpoint, SourceState, find_gap
 from durable_streams_client.postgres.encoding import JSON
 from durable_streams_client.postgres.position import format_lsn
 from durable_streams_client.postgres.replication import Replicator
@@ -27,7 +27,7 @@ from durable_streams_client.postgres.writer import StreamWriter, check_writable
 log = logging.getLogger(__name__)
 
 
-class Session:
+class SyncSession:
     """The work of a connector that holds the lock. After a failure, a new session resumes from the stored state."""
 
     def __init__(self, client: Client, config: SyncConfig, source: Source, status: SyncStatus) -> None:
@@ -80,7 +80,9 @@ class Session:
                         "cannot search for streams of an earlier sync; if there are any, they may keep stale rows",
                         extra={"fields": {"prefix": route.prefix, "error": str(error)}},
                     )
-            checkpoint = Checkpoint(state.source, state.server_start, await self._source.replace_slot(), control.epoch)
+            checkpoint = SlotCheckpoint(
+                state.source, state.server_start, await self._source.replace_slot(), control.epoch
+            )
         elif checkpoint.server_start != state.server_start:
             # A server that starts from a disk snapshot looks the same as one that was only restarted.
             reason = "PostgreSQL has restarted, possibly from a copy of its disk"

@@ -33,7 +33,7 @@ from durable_streams_client.postgres.encoding import JSON, decode_events, encode
 from durable_streams_client.postgres.position import (
     MAX_POSITION_BYTES,
     WHOLE_TRANSACTION,
-    Position,
+    SyncPosition,
     encode_bookkeeping,
     position_key,
     read_position,
@@ -69,9 +69,9 @@ class _Outbox:
     queue: deque[RowChange] = field(default_factory=deque)
     removed: int = 0
     offset: Offset = ""
-    position: Position | None = None
+    position: SyncPosition | None = None
     written: tuple[int, int] = (0, 0)
-    in_doubt: tuple[Position, int] | None = None
+    in_doubt: tuple[SyncPosition, int] | None = None
 
 
 class StreamWriter:
@@ -254,7 +254,7 @@ class StreamWriter:
             await control.save()  # After a restart, the connector must know every stream that may have rows.
         outbox.offset = offset
 
-    async def _read_tail(self, stream: Stream) -> tuple[Offset, Position | None]:
+    async def _read_tail(self, stream: Stream) -> tuple[Offset, SyncPosition | None]:
         try:
             head = await self._client.stream(stream.path).head()
         except StreamNotFoundError:
@@ -267,7 +267,7 @@ class StreamWriter:
             await _set_compaction(stream, head, value=True)
         return head.offset, await read_position(stream, self._key, head.offset)
 
-    def _get_written(self, position: Position | None) -> tuple[int, int]:
+    def _get_written(self, position: SyncPosition | None) -> tuple[int, int]:
         """Return the last change that a stream contains, unless its position is forged or refers to another WAL."""
         checkpoint = self._control.checkpoint
         epoch = self._control.epoch
@@ -290,7 +290,7 @@ class StreamWriter:
             written = outbox.written
             if last := next((each for each in reversed(batch) if each.lsn), None):
                 written = last.lsn, WHOLE_TRANSACTION if last.is_last else last.number - last.is_partial
-            outbox.in_doubt = Position(self._control.epoch, next(self._batch_numbers), *written), size
+            outbox.in_doubt = SyncPosition(self._control.epoch, next(self._batch_numbers), *written), size
         position = outbox.in_doubt[0]
         body = b"[%b]" % b",".join(
             [*(each.data for each in batch if each.data), encode_bookkeeping(self._key, position)]
@@ -327,7 +327,7 @@ class StreamWriter:
         self._buffered_bytes -= len(change.data) - len(data)
         change.data = data
 
-    def _complete(self, outbox: _Outbox, position: Position, size: int) -> None:
+    def _complete(self, outbox: _Outbox, position: SyncPosition, size: int) -> None:
         self._status.changes += sum((each.lsn, each.number) > outbox.written for each in islice(outbox.queue, size))
         outbox.position = position
         outbox.written = (position.lsn, position.change)

@@ -9,7 +9,7 @@ from durable_streams_client.types import START, Offset
 _POSITION = re.compile(r"(?:(?P<stream_id>.+):)?(?P<offset>[0-9]{16}_[0-9]{16})")
 
 
-class Position(NamedTuple):
+class StreamPosition(NamedTuple):
     """The offset at which a stream continues, and the ID of that stream. A plain offset has no ID."""
 
     offset: Offset
@@ -20,7 +20,7 @@ class Position(NamedTuple):
         return self.stream_id in (None, stream_id)
 
 
-def parse_positions(prefix: str, positions: Mapping[str, str]) -> dict[str, Position]:
+def parse_positions(prefix: str, positions: Mapping[str, str]) -> dict[str, StreamPosition]:
     """Parse the position of each path. Raises ValueError if one is malformed, or its path is outside the prefix."""
     parsed = {}
     for path, text in positions.items():
@@ -30,13 +30,13 @@ def parse_positions(prefix: str, positions: Mapping[str, str]) -> dict[str, Posi
     return parsed
 
 
-def _parse_position(path: str, text: object) -> Position:
+def _parse_position(path: str, text: object) -> StreamPosition:
     if text == START:
-        return Position(START)
+        return StreamPosition(START)
     match = _POSITION.fullmatch(text) if isinstance(text, str) else None
     if match is None:
         raise ValueError(
             f"cannot resume stream {path!r:.200}: {text!r:.200} is not a position; "
             "pass StreamData.position, an offset or START"
         )
-    return Position(match["offset"], match["stream_id"])
+    return StreamPosition(match["offset"], match["stream_id"])

@@ -11,7 +11,7 @@ from durable_streams_client import errors
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.streams.fetcher import PageFetcher
 from durable_streams_client.streams.iterators import ShieldedIterator
-from durable_streams_client.streams.positions import Position
+from durable_streams_client.streams.positions import StreamPosition
 from durable_streams_client.streams.read_limit import ReadLimitMonitor
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.base import ReadDelayed
@@ -63,7 +63,7 @@ class PrefixFollower:
     """The watch on one prefix, and the reads of its streams if the watch does not include their data."""
 
     def __init__(
-        self, session: Session, prefix: str, offset: Offset, positions: dict[str, Position] | None = None
+        self, session: Session, prefix: str, offset: Offset, positions: dict[str, StreamPosition] | None = None
     ) -> None:
         """Create the follower. With ``positions``, every stream starts at its position or at the zero offset."""
         self._session = session
@@ -143,7 +143,7 @@ class PrefixFollower:
         path = created.path
         if path in self._positions and not self._positions[path].belongs_to(created.stream_id):
             await self._report_deleted_while_down(path)
-        position = self._positions.get(path, Position(ZERO_OFFSET))
+        position = self._positions.get(path, StreamPosition(ZERO_OFFSET))
         await self._enqueue(replace(created, offset=position.offset))
         self._positions.pop(path, None)
 

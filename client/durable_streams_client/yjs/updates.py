@@ -5,6 +5,7 @@ dependencies is therefore never left pending inside the document. It is kept her
 """
 
 from collections.abc import Sequence
+from itertools import batched
 from typing import Any
 
 from pycrdt import Doc, Transaction, get_update, merge_updates
@@ -58,8 +59,7 @@ def diff_update(doc: Doc[Any], other: Doc[Any]) -> bytes | None:
 def merge_all(updates: Sequence[bytes]) -> bytes:
     """Merge updates into one, without applying them to a document."""
     while len(updates) > 1:
-        groups = [updates[start : start + MERGE_BATCH_SIZE] for start in range(0, len(updates), MERGE_BATCH_SIZE)]
-        updates = [merge_updates(*group) for group in groups]
+        updates = [merge_updates(*group) for group in batched(updates, MERGE_BATCH_SIZE, strict=False)]
     return updates[0]
 
 

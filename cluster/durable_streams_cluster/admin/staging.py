@@ -22,7 +22,7 @@ _KEY_FILE = "backup"
 _ATTEMPT_FILE = "attempt"
 
 
-class Attempt(msgspec.Struct, frozen=True):
+class RestoreAttempt(msgspec.Struct, frozen=True):
     """The names under which the restore of one shard writes outside its directory. They are stored before any write."""
 
     id: str
@@ -43,12 +43,12 @@ def read_restore_key(staging_dir: Path) -> str:
         return ""
 
 
-def read_attempt(staging_dir: Path) -> Attempt:
+def read_attempt(staging_dir: Path) -> RestoreAttempt:
     """Return the attempt of a staging directory."""
-    return msgspec.json.decode((staging_dir / _ATTEMPT_FILE).read_bytes(), type=Attempt)
+    return msgspec.json.decode((staging_dir / _ATTEMPT_FILE).read_bytes(), type=RestoreAttempt)
 
 
-def write_attempt(staging_dir: Path, attempt: Attempt) -> None:
+def write_attempt(staging_dir: Path, attempt: RestoreAttempt) -> None:
     """Store the attempt of a staging directory durably."""
     write_file_atomic(staging_dir / _ATTEMPT_FILE, msgspec.json.encode(attempt))
 
@@ -57,7 +57,7 @@ def create_staging(staging_dir: Path, restore_key: str, url: str, randrange: Cal
     """Create a staging directory for a new attempt."""
     staging_dir.mkdir()
     rng = Random(randrange(2**128))  # noqa: S311 (the names must be unique, but are not secret)
-    write_attempt(staging_dir, Attempt(f"{rng.getrandbits(64):016x}", url, generate_prefix(rng)))
+    write_attempt(staging_dir, RestoreAttempt(f"{rng.getrandbits(64):016x}", url, generate_prefix(rng)))
     write_file_atomic(staging_dir / _KEY_FILE, restore_key.encode())
 
 
@@ -79,7 +79,7 @@ class StagingCleaner:
             self._undo(read_attempt(staging_dir))
         shutil.rmtree(staging_dir)
 
-    def _undo(self, attempt: Attempt) -> None:
+    def _undo(self, attempt: RestoreAttempt) -> None:
         """Delete the attempt's remote files. A failure only causes a warning, because it must not block a restore."""
         try:
             delete_split_records(self.repository, attempt.id)
@@ -93,6 +93,6 @@ class StagingCleaner:
             self.on_warning(f"delete {attempt.url}/{attempt.prefix} yourself; an abandoned restore used it: {error}")
 
 
-async def _delete_objects(bucket: Bucket, attempt: Attempt) -> None:
+async def _delete_objects(bucket: Bucket, attempt: RestoreAttempt) -> None:
     for path in (*attempt.markers, *await bucket.list_paths(attempt.prefix)):
         await bucket.delete(path)

@@ -3,7 +3,7 @@
 import asyncio
 import math
 from collections.abc import AsyncIterator, Iterable, Iterator
-from itertools import islice
+from itertools import batched, islice
 
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.packer import Pacer
@@ -29,8 +29,7 @@ async def find_live_extents(group: GroupHandle, pacer: Pacer, row: ObjectRow) ->
     """Return the extents that refer to an object."""
     live: list[ColdExtent] = []
     blocks = group.view.object_blocks(row.number)
-    for first in range(0, len(blocks), _SLICE_ITEMS):
-        batch = blocks[first : first + _SLICE_ITEMS]
+    for batch in batched(blocks, _SLICE_ITEMS, strict=False):
         started_ns = group.metrics.monotonic_ns()
         plans = (plan_meta_and_range(group.view, block.ref, block.start, block.end) for block in batch)
         await group.prefetcher.load_all(plans)

@@ -40,7 +40,7 @@ _PUBLIC_HTTPS = "https://*:*"
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class InitialMember:
     """One entry of ``--initial-cluster``."""
 
     node: NodeId
@@ -80,13 +80,13 @@ def _parse_machine(text: str) -> str:
     return text
 
 
-def _parse_members(text: str) -> tuple[Member, ...]:
-    members: list[Member] = []
+def _parse_members(text: str) -> tuple[InitialMember, ...]:
+    members: list[InitialMember] = []
     for item in split_list(text):
         name, equals, address = item.partition("=")
         if not equals:
             raise ValueError(f"{item!r} is not NAME=HOST:PEERPORT")
-        member = Member(parse_node(name), parse_address(address))
+        member = InitialMember(parse_node(name), parse_address(address))
         if any(member.node == other.node or member.peer == other.peer for other in members):
             raise ValueError(f"{item!r} repeats a name or an address")
         members.append(member)
@@ -166,7 +166,7 @@ class Config(ServerConfig):
     """If the setting is unset, this is the host of ``listen.peer``."""
     peer_tls: TlsFiles | None = section(PeerTlsSettings, PeerTlsSettings.to_files)
     node: NodeId = CLUSTER.flag("node", _NODE, "n1", "node name; must be unique in the cluster and cannot be changed")
-    initial_cluster: tuple[Member, ...] = CLUSTER.flag(
+    initial_cluster: tuple[InitialMember, ...] = CLUSTER.flag(
         "initial-cluster", _MEMBERS, "", "members with which to bootstrap a new cluster"
     )
     join: tuple[Address, ...] = CLUSTER.flag("join", _PEERS, "", "peer addresses of a running cluster to join")

@@ -162,7 +162,7 @@ class ProposalForwarder[W, R]:
             yield ReadIndexRequest(request_id, tuple(renew_paths), tuple(check_paths))
 
 
-class _Attempt(msgspec.Struct):
+class _ForwardingAttempt(msgspec.Struct):
     """The leader's record of one follower's current forwarding attempt.
 
     Attributes:
@@ -184,7 +184,7 @@ class ForwardSequencer:
     """The leader's check that each follower's batches are accepted in order and at most once."""
 
     def __init__(self) -> None:
-        self._attempts: dict[int, _Attempt] = {}
+        self._attempts: dict[int, _ForwardingAttempt] = {}
 
     def accept(
         self, forward: ForwardedBatch, admit: Callable[[Proposal], RejectReason | None]
@@ -193,7 +193,7 @@ class ForwardSequencer:
         origin = forward.proposals[0].origin.run_id
         attempt = self._attempts.get(origin)
         if attempt is None or forward.attempt > attempt.number:
-            attempt = self._attempts[origin] = _Attempt(forward.attempt)
+            attempt = self._attempts[origin] = _ForwardingAttempt(forward.attempt)
         if (forward.attempt, forward.number) < (attempt.number, attempt.batches):
             return []  # A duplicate, or superseded by a newer attempt.
         if forward.number > attempt.batches:

@@ -31,7 +31,7 @@ class WaitingWrite(NamedTuple):
         return self.principal, size_class(self.size)
 
 
-class _Turn(NamedTuple):
+class _WriteTurn(NamedTuple):
     finish_time: int
     """The virtual time, in bytes, at which the write is due."""
     arrival: int
@@ -67,9 +67,9 @@ class WriteBacklog:
         self._fail = fail
         self._shedder = LoadShedder()
         self._arrivals = count()
-        self._turns: list[_Turn] = []
+        self._turns: list[_WriteTurn] = []
         """A heap."""
-        self._last_turns: dict[Hashable, _Turn] = {}
+        self._last_turns: dict[Hashable, _WriteTurn] = {}
         """The turn of the newest waiting write of each flow and of each path."""
         self._virtual_time = 0
 
@@ -79,7 +79,7 @@ class WriteBacklog:
 
     def add(self, write: WaitingWrite) -> None:
         """Queue a write."""
-        self._enqueue(write, _Turn(self._next_finish_time(write), next(self._arrivals)))
+        self._enqueue(write, _WriteTurn(self._next_finish_time(write), next(self._arrivals)))
 
     def advance(self, now_ms: int) -> None:
         """Release as many writes as the next stage has space for, and shed load if the backlog is standing."""
@@ -123,7 +123,7 @@ class WriteBacklog:
         self._turns.clear()
         self._last_turns.clear()
         for arrival, write in remaining:
-            new_turn = _Turn(self._next_finish_time(write), arrival)
+            new_turn = _WriteTurn(self._next_finish_time(write), arrival)
             self._enqueue(write, min(new_turn, old_turns[arrival]))
         if not remaining:
             self._shedder.reset()
@@ -135,14 +135,14 @@ class WriteBacklog:
         start_time = self._virtual_time if last_of_flow is None else last_of_flow.finish_time
         return start_time + write.size
 
-    def _enqueue(self, write: WaitingWrite, turn: _Turn) -> None:
+    def _enqueue(self, write: WaitingWrite, turn: _WriteTurn) -> None:
         arrival = turn.arrival
         self._last_turns[write.flow] = turn
         paths = ordered_paths(write.command)
         for path in paths:
             last_of_path = self._last_turns.get(path)
             if last_of_path is not None and last_of_path > turn:
-                turn = _Turn(last_of_path.finish_time, arrival)
+                turn = _WriteTurn(last_of_path.finish_time, arrival)
         for path in paths:
             self._last_turns[path] = turn
         self.writes[arrival] = write

@@ -13,7 +13,7 @@ An active leader is a leader that has applied an entry of its own term, so its s
 import asyncio
 import logging
 from collections.abc import Sequence
-from itertools import islice
+from itertools import batched, islice
 
 from msgspec.structs import replace
 
@@ -275,8 +275,7 @@ class ExpiryManager:
 
     async def _expire_or_renew_all(self, paths: Sequence[str], *, renew: bool) -> None:
         # Process the streams of a batch concurrently, so that their commands are committed together.
-        for first in range(0, len(paths), REMOTE_BATCH_SIZE):
-            batch_paths = paths[first : first + REMOTE_BATCH_SIZE]
+        for batch_paths in batched(paths, REMOTE_BATCH_SIZE, strict=False):
             try:
                 await self._group.prefetcher.load_all(plan_stream(self._view, path) for path in batch_paths)
             except StorageError as error:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from itertools import batched
 
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, StorageError
@@ -67,8 +68,7 @@ class UsageReporter:
                 await asyncio.sleep(INTERVAL_S)
                 pending = sorted(changed)
                 changed.clear()
-                for first in range(0, len(pending), OWNERS_PER_REPORT):
-                    names = pending[first : first + OWNERS_PER_REPORT]
+                for names in batched(pending, OWNERS_PER_REPORT, strict=False):
                     yield UsageReport([(owner, view.usage(owner)) for owner in names])
                     await asyncio.sleep(0)
         except StorageError as error:

@@ -10,7 +10,7 @@ import codecs
 import re
 from bisect import bisect_left
 from collections.abc import Generator, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, batched
 from typing import NamedTuple
 
 import msgspec
@@ -190,9 +190,7 @@ def iter_message_batches(stored: bytes) -> Iterator[Sequence[msgspec.Raw | bytes
 
 
 def _split_into_batches(stored: bytes) -> Iterator[Sequence[msgspec.Raw | bytes]]:
-    messages = _split(stored)
-    for start in range(0, len(messages), BATCH_MESSAGES):
-        yield messages[start : start + BATCH_MESSAGES]
+    return batched(_split(stored), BATCH_MESSAGES, strict=False)
 
 
 def _scan_separators(stored: bytes) -> Iterator[tuple[int, int] | None]:

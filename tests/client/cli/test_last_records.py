@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from itertools import pairwise
+from itertools import batched, pairwise
 from random import Random
 from typing import Any
 from uuid import uuid4
@@ -98,7 +98,7 @@ def test_pages_of_growing_stream_match_model(run: Run, client: sync.Client, cont
 def test_count_may_exceed_limits_of_one_read(run: Run, client: sync.Client, content_type: str) -> None:
     lines = [b'"%060d"\n' % number for number in range(40_000)]
     separator = b"," if content_type == JSON else b""
-    appends = [separator.join(lines[start : start + 4000]) for start in range(0, len(lines), 4000)]
+    appends = [separator.join(batch) for batch in batched(lines, 4000, strict=True)]
     stream, _ = create(client, content_type, *appends)
     stream.close()
     assert run("tail", stream.path, "-n", 35_000) == (0, b"".join(lines[5000:]), "")

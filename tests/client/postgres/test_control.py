@@ -5,13 +5,13 @@ from msgspec.structs import replace
 
 from durable_streams_client.errors import PermissionDeniedError, PostgresSyncError, QuotaExceededError, UnavailableError
 from durable_streams_client.postgres.catalog import TableVersion
-from durable_streams_client.postgres.control import Checkpoint, SourceState, TableState, find_gap
+from durable_streams_client.postgres.control import SlotCheckpoint, SourceState, TableState, find_gap
 from durable_streams_client.postgres.tasks import SessionInterruptedError
 from tests.client.postgres.cluster import CONTROL_PATH, Cluster, Fault, delay_until, lose_request, lose_response, reject
 
 pytestmark = pytest.mark.loop("virtual", timeout_s=600)
 
-CHECKPOINT = Checkpoint("system", "start", 100, 1)
+CHECKPOINT = SlotCheckpoint("system", "start", 100, 1)
 VERSION = TableVersion("hash", 7, frozenset({"1/2"}), frozenset({"3/4"}), frozenset({"column id"}))
 
 
@@ -30,7 +30,7 @@ def test_resumes_if_checkpoint_is_between_slot_and_end_of_wal(wal_lsn: int, slot
         (CHECKPOINT, SourceState("system", "start", 99, 90), "streams are ahead"),
     ],
 )
-def test_names_gap(checkpoint: Checkpoint | None, state: SourceState, reason: str) -> None:
+def test_names_gap(checkpoint: SlotCheckpoint | None, state: SourceState, reason: str) -> None:
     assert reason in (find_gap(checkpoint, state) or "")
 
 

@@ -2,7 +2,7 @@ import msgspec
 
 from durable_streams_client.postgres.position import (
     MAX_POSITION_BYTES,
-    Position,
+    SyncPosition,
     encode_bookkeeping,
     format_lsn,
     parse_lsn,
@@ -12,10 +12,10 @@ from durable_streams_client.state import Change, parse_events
 
 
 def test_largest_position_is_change_event_within_bound() -> None:
-    position = Position(2**63, 2**63, 2**64 - 1, 2**63)
+    position = SyncPosition(2**63, 2**63, 2**64 - 1, 2**63)
     (event,) = parse_events(body := b"[%b]" % encode_bookkeeping(position_key("x" * 1000), position))
     assert isinstance(event, Change)
-    assert msgspec.convert(event.value, Position) == position
+    assert msgspec.convert(event.value, SyncPosition) == position
     assert len(body) <= MAX_POSITION_BYTES
 
 

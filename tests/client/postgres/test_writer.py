@@ -24,9 +24,9 @@ from durable_streams_client.errors import (
 )
 from durable_streams_client.postgres import SyncConfig, SyncStatus, TableConfig
 from durable_streams_client.postgres.batching import RowChange
-from durable_streams_client.postgres.control import COMPACTION_KEY, Checkpoint, ControlStream
+from durable_streams_client.postgres.control import COMPACTION_KEY, ControlStream, SlotCheckpoint
 from durable_streams_client.postgres.encoding import encode_delete, encode_write
-from durable_streams_client.postgres.position import Position, encode_bookkeeping, position_key, read_position
+from durable_streams_client.postgres.position import SyncPosition, encode_bookkeeping, position_key, read_position
 from durable_streams_client.postgres.routing import Route
 from durable_streams_client.postgres.tasks import SessionInterruptedError
 from durable_streams_client.postgres.writer import StreamWriter
@@ -115,7 +115,7 @@ async def open_session(
     cluster: Cluster, *, wal_lsn: int = WAL_LSN, min_epoch: int = 1, **overrides: Any
 ) -> AsyncIterator[Session]:
     control = await cluster.claim_control()
-    control.set_checkpoint(Checkpoint("source", "start", 0, min_epoch))
+    control.set_checkpoint(SlotCheckpoint("source", "start", 0, min_epoch))
     await control.save()
     config = SyncConfig(**{"dsn": "dbname=app", "stream": MAIN, "tables": [TableConfig("t")], **overrides})
     session = Session(cluster, control, config, wal_lsn)
@@ -378,7 +378,7 @@ FOREIGN_MESSAGES = {
     "huge number": b'{"value":%b}' % (b"9" * 5000),
     "huge exponent": b'{"value":1e999}',
     "nested": b'{"value":%b}' % (b"[" * 199 + b"]" * 199),
-    "other connector": encode_bookkeeping(position_key("other/db"), Position(1, 0, 99, 1)),
+    "other connector": encode_bookkeeping(position_key("other/db"), SyncPosition(1, 0, 99, 1)),
 }
 
 
@@ -405,9 +405,9 @@ async def test_resolves_unknown_outcome_behind_many_foreign_appends(is_applied: 
 
 
 FORGED_POSITIONS = {
-    "future epoch": Position(9, 0, 10**9, 1),
-    "current epoch": Position(1, 99, 10**9, 1),
-    "old epoch": Position(0, 0, 50, 1),
+    "future epoch": SyncPosition(9, 0, 10**9, 1),
+    "current epoch": SyncPosition(1, 99, 10**9, 1),
+    "old epoch": SyncPosition(0, 0, 50, 1),
     "malformed": {"lsn": "x"},
     "deleted": None,
 }
@@ -484,7 +484,7 @@ async def test_check_detects_deletion_of_idle_stream(is_recreated: bool) -> None
 async def test_discovery_survives_a_concurrent_trim(monkeypatch: pytest.MonkeyPatch) -> None:
     failures = [RetentionGoneError("trimmed")]
 
-    async def read_during_trim(*arguments: Any) -> Position | None:
+    async def read_during_trim(*arguments: Any) -> SyncPosition | None:
         if failures:
             raise failures.pop()
         return await read_position(*arguments)

@@ -10,7 +10,7 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import BATCH_SLACK_BYTES, MAX_BATCH_BYTES, MAX_INFLIGHT_BYTES, MIB, Limits
 from durable_streams_cluster.config.environment import unknown_env_warnings
-from durable_streams_cluster.config.node import Config, Member
+from durable_streams_cluster.config.node import Config, InitialMember
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.config.value_types import parse_duration
@@ -384,7 +384,7 @@ def test_file_accepts_native_values() -> None:
 
 def test_accepts_single_member_initial_cluster() -> None:
     config = load({}, {}, 'initial-cluster = ["n1=10.0.0.1:4439"]')
-    assert config.initial_cluster == (Member(NodeId("n1"), Address("10.0.0.1", 4439)),)
+    assert config.initial_cluster == (InitialMember(NodeId("n1"), Address("10.0.0.1", 4439)),)
 
 
 def test_all_listeners_accept_ephemeral_ports() -> None:

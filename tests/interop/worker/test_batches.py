@@ -5,6 +5,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from itertools import batched
 from pathlib import Path
 from typing import NamedTuple
 from uuid import uuid4
@@ -96,7 +97,7 @@ def backlog(server, command):
 
 
 def split(messages, size):
-    return [messages[start : start + size] for start in range(0, len(messages), size)]
+    return list(batched(messages, size, strict=False))
 
 
 def list_processed(batches):

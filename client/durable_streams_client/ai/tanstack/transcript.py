@@ -49,7 +49,7 @@ class LoadSize:
             raise RequestError("The chat is too large. Start a new one.", HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
 
 
-class Checkpoint(NamedTuple):
+class ResumePoint(NamedTuple):
     """A position from which a page can follow the stream.
 
     Attributes:
@@ -95,14 +95,14 @@ class Transcript:
         """The ID that ``chatConnection`` has given to the request of each response, or else an empty string."""
         self.answer_user: str | None = None
         """The user of the latest request, if it was stored with one."""
-        self.starts: dict[str, Checkpoint] = {}
+        self.starts: dict[str, ResumePoint] = {}
         """The start of each response by its ID. An update by the backend counts as an empty response."""
         self._terminal: Chunk = {}
         """The event that ended the latest response."""
         self._endings: dict[str, tuple[int, Chunk]] = {}
         """The last terminal event of each response, after the number of events up to and including it."""
-        self._latest_start = Checkpoint(0, START, 0, "")
-        self._library_start: Checkpoint | None = None
+        self._latest_start = ResumePoint(0, START, 0, "")
+        self._library_start: ResumePoint | None = None
         """The start of the first response that only TanStack AI can build."""
         self.regenerated: list[Message] = []
         """The messages that the latest response has replaced, if it is a regeneration."""
@@ -193,7 +193,7 @@ class Transcript:
             self._next_regenerated = find_regenerated(*self.builder.replacement, self.regenerated, "content")
         self.open_items.observe(event)
         if is_marker(event, RESPONSE_STARTED):
-            self._latest_start = Checkpoint(len(self._events), self.tail, count, event["value"])
+            self._latest_start = ResumePoint(len(self._events), self.tail, count, event["value"])
             self._terminal = {}
             if "requestId" in event:  # An update by the backend has no request.
                 self.answer_user = event.get("user")
@@ -244,7 +244,7 @@ class Transcript:
         template = b'{"type":"CUSTOM","name":"%b","value":%b,"formatVersion":%d}'
         return template % (COMPACTED.encode(), data, FORMAT_VERSION)
 
-    def find_replay(self, checkpoint: Checkpoint) -> list[Chunk]:
+    def find_replay(self, checkpoint: ResumePoint) -> list[Chunk]:
         """Return the events that a page must replay after a checkpoint, unless it can read them from the stream."""
         if self.may_have_official_pages and not self._compacted_count:  # TypeScript compacts every chat.
             return []
@@ -270,7 +270,7 @@ class Transcript:
             withdrawn_parts = [version["parts"] for version in self.builder.removed_by_id[key]]
             self.overrides[key] = Override(withdrawn_parts, self.builder.find(key))
 
-    def build_messages(self, checkpoint: Checkpoint | None = None) -> list[Message]:
+    def build_messages(self, checkpoint: ResumePoint | None = None) -> list[Message]:
         """Return a copy of the messages at a checkpoint, or by default at the tail."""
         builder = self.builder
         if checkpoint is not None and checkpoint.event_count < len(self._events):
@@ -284,7 +284,7 @@ class Transcript:
         """Return a copy of each message and version that is no longer in the conversation, oldest first."""
         return list(map(repair_surrogates, select_removed(self.builder.removed, self.builder.messages)))
 
-    def find_checkpoint(self) -> Checkpoint:
+    def find_checkpoint(self) -> ResumePoint:
         """Return the latest position from which a new page reaches the same state as the open pages.
 
         A page must replay a response that waits for it, in order to execute its tools or to ask for approval.
@@ -292,9 +292,9 @@ class Transcript:
         start = self._library_start or (self._latest_start if self.is_pending else None)
         if start is not None and start.event_count < len(self._events):
             return start
-        return Checkpoint(len(self._events), self.tail, 0, self.latest_response_id)
+        return ResumePoint(len(self._events), self.tail, 0, self.latest_response_id)
 
-    def find_error(self, checkpoint: Checkpoint) -> str:
+    def find_error(self, checkpoint: ResumePoint) -> str:
         """Return the text with which the latest response has failed before a checkpoint, or an empty string."""
         return "" if checkpoint.event_count < len(self._events) else self.error
 

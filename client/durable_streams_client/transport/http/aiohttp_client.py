@@ -50,7 +50,7 @@ for _module in LAZY_IMPORTS:
     import_module(_module)
 
 
-class _Session(WithoutFinalizer, aiohttp.ClientSession):
+class _AiohttpSession(WithoutFinalizer, aiohttp.ClientSession):
     pass
 
 
@@ -140,7 +140,7 @@ class AiohttpClient:
             await self._session.close()
 
     def _create_session(self) -> aiohttp.ClientSession:
-        return _Session(
+        return _AiohttpSession(
             connector=self._create_connector(),
             request_class=ServerRequest,
             middlewares=[_send_once],

@@ -8,6 +8,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import batched
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart, StreamService
 from durable_streams_cluster.api.page_reservation import release_page
@@ -93,8 +94,8 @@ class RevocationStore:
         await self._catch_up()
         if tail - head > PAGE_BYTES + 2 * MAX_ENTRY_BYTES * len(self._revoked.cutoffs):
             entries = list(self._revoked.cutoffs.items())
-            for start in range(0, len(entries), ENTRIES_PER_APPEND):
-                await self._append(entries[start : start + ENTRIES_PER_APPEND])
+            for batch in batched(entries, ENTRIES_PER_APPEND, strict=False):
+                await self._append(batch)
             await group.propose(Trim(REVOCATION_STREAM, ref.id, tail))
 
     async def _evict_oldest(self, now_s: float) -> None:

@@ -4,6 +4,7 @@ import os
 import shutil
 from collections.abc import Callable
 from contextlib import closing
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -358,9 +359,9 @@ def test_keeps_seq_keys_of_recent_batches(kv: RocksKv) -> None:
 def test_key_is_not_cached_if_its_index_block_is_not(tmp_path: Path) -> None:
     stored = [b"key%04d" % number for number in range(3000)]
     with closing(RocksKv.open(tmp_path, memory_budget=16 * MIB)) as kv:
-        for first in range(0, len(stored), 500):
+        for keys in batched(stored, 500, strict=True):
             batch = WriteBatch()
-            for key in stored[first : first + 500]:
+            for key in keys:
                 batch.put(DATA, key, os.urandom(4000))
             kv.write(batch)
             kv.flush()
