@@ -14,6 +14,7 @@ pytestmark = pytest.mark.nightly(part="console")
 def test_opens_with_the_log_and_follows_the_status(console, open_deployment, prefix):
     with sync.Client(str(open_deployment.http.base_url)) as client:
         job = client.stream(f"{prefix}job")
+        job.create(content_type="application/json")
         with pytest.raises(ConnectionError), job.attempt(retry_on=(ConnectionError,)) as attempt:  # noqa: PT012
             attempt.write(b"\x1b[31mfirst\x1b[0m try\r\n")
             raise ConnectionError
