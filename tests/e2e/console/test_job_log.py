@@ -47,3 +47,29 @@ def test_closed_job_is_cancelled_and_a_chosen_view_stays(console, open_deploymen
     page = console.open(open_deployment, f"{stream.route}?view=json")
     expect(page.get_by_label("Stream details")).to_contain_text("Attempt 1, cancelled: stream closed")
     expect(page.get_by_role("tab", name="Log")).to_have_attribute("aria-selected", "false")
+
+
+def test_skips_malformed_records_and_overwritten_text(console, open_deployment, prefix):
+    stream = Stream(open_deployment.http, f"{prefix}odd")
+    texts = [{"$attempt": 1, "text": text} for text in ("bar 1\x1b[2K\x1b[1Gbar 2\n", "spin |\b/\bdone")]
+    stream.append_json([texts[0], {"$attempt": {"toString": 1}, "status": "running"}, texts[1]])
+    log = console.open(open_deployment, stream.route).get_by_role("region", name="Log")
+    expect_parts(log, [("Attempt 1", "bar 2 spin done")])
+
+
+def test_job_without_output_shows_its_failure(console, open_deployment, prefix):
+    stream = Stream(open_deployment.http, f"{prefix}silent")
+    stream.append_json(
+        [{"$attempt": 1, "status": "running"}, {"$attempt": 1, "status": "failed", "reason": "signal 9"}]
+    )
+    log = console.open(open_deployment, stream.route).get_by_role("region", name="Log")
+    expect_parts(log, [("Failed", "signal 9")])
+
+
+def test_long_log_lays_out_only_its_visible_end(console, open_deployment, prefix):
+    stream = Stream(open_deployment.http, f"{prefix}long")
+    stream.append_json([{"$attempt": 1, "text": "line\n" * 10_000}] * 20 + [{"$attempt": 1, "text": "end"}])
+    blocks = console.open(open_deployment, stream.route).get_by_role("region", name="Log").locator("p > span")
+    expect(blocks.last).to_contain_text("end")
+    expect(blocks.last).to_be_in_viewport()
+    assert blocks.first.evaluate("(block) => getComputedStyle(block).contentVisibility") == "auto"

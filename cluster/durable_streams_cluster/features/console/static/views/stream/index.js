@@ -95,7 +95,10 @@ export async function render({ root, path, signal }) {
     : null;
   const messages =
     viewer?.element ??
-    card({}, emptyState({ icon: "lock", title: "Messages are hidden", message: "Your token may not read them." }));
+    card(
+      {},
+      emptyState({ icon: "lock", title: "Messages are hidden", message: `Your token lacks the scope read:${path}.` }),
+    );
   update();
   root.append(header.element, notice.element, h("div", { class: "stream-body" }, messages, details.element));
   poll(reload, { intervalMs: REFRESH_INTERVAL_MS, signal, onError });

@@ -7,13 +7,20 @@ import { decodeMessages, parseChunk } from "./text.js";
 
 /** The escape sequences of a terminal, such as colors and links. The last one may be incomplete. */
 const ESCAPES = /\x1b(?:\[[0-?]*[ -/]*(?:[@-~]|$)|\][^\x07\x1b]*(?:\x07|\x1b\\?|$)|[ -/]*(?:[0-~]|$))/g;
+/** The sequence that moves the cursor to the first column, like a carriage return. */
+const LINE_START = /\x1b\[[01]?G/g;
+const BACKSPACED = /.?\x08/gu;
 const LOG_HINT = /"\$attempt"/;
 
-/** Return whether a page has a part of a job's log. */
+/** Return whether a page has a part of a job's log, or the reason for an attempt's end. */
 export function hasJobLog(page) {
   if (!LOG_HINT.test(new TextDecoder().decode(page.bytes))) return false;
+  return listJobMessages(page).some(({ text, base64, reason }) => [text, base64, reason].some(isText));
+}
+
+function listJobMessages(page) {
   const messages = decodeMessages(page).map(parseChunk);
-  return messages.some((message) => message?.$attempt && (isText(message.text) || isText(message.base64)));
+  return messages.filter((message) => Number.isInteger(message?.$attempt));
 }
 
 /** The parts of the log in consecutive pages: one for each attempt, and one for the reason of its end. */
@@ -25,16 +32,14 @@ export class JobLog {
 
   /** Add the log of the next page. */
   add(page) {
-    for (const message of decodeMessages(page).map(parseChunk)) {
-      if (message?.$attempt) this.#apply(message);
-    }
+    for (const message of listJobMessages(page)) this.#apply(message);
     this.#attempt?.render();
   }
 
   #apply({ $attempt: number, text, base64, status, reason }) {
     if (!this.#attempt || status === "running") {
       this.#attempt?.render();
-      this.#attempt = new AttemptLog(this.parts.add("Log", `Attempt ${Number(number)}`));
+      this.#attempt = new AttemptLog(this.parts.add("Log", `Attempt ${number}`));
     }
     if (isText(text)) this.#attempt.write(new TextEncoder().encode(text));
     if (isText(base64)) this.#attempt.write(decodeBase64(base64));
@@ -69,9 +74,10 @@ class AttemptLog {
   }
 }
 
-/** Return a line without escape sequences, and without the text that a carriage return has overwritten. */
+/** Return a line without escape sequences, and without the text that has been overwritten. */
 function renderLine(line) {
-  return line.replace(ESCAPES, "").split("\r").findLast(Boolean) ?? "";
+  const plain = line.replace(LINE_START, "\r").replace(ESCAPES, "").replace(BACKSPACED, "");
+  return plain.split("\r").findLast(Boolean) ?? "";
 }
 
 function decodeBase64(text) {
