@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-import json
 import os
 import secrets
 from collections import defaultdict
@@ -47,7 +46,7 @@ COOKIE = "ai-chat-session"  # All ports of a host share their cookies, so the na
 MODEL = os.environ.get("OPENAI_MODEL", "gpt-5.4-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
-RETRY_DELAY_S = float(os.environ.get("CHAT_RETRY_DELAY", "20"))
+RETRY_DELAY_S = int(os.environ.get("CHAT_RETRY_DELAY", "20"))
 PREFIXES = ["tenants/", "logins/", "deleted/", "answer-jobs/", "wakes/"]
 PROVIDER_ERRORS = {
     401: "The model provider has rejected the API key. Check OPENAI_API_KEY.",
@@ -107,6 +106,12 @@ def format_error(error: Exception) -> str:
             return "The answer was interrupted."
 
 
+def abandoned_tasks(user: str) -> Stream:
+    """Return the stream of the chat IDs of the tasks that have used up their attempts."""
+    client: Client = app.state.client
+    return client.stream(f"{tenant_prefix(user)}abandoned-tasks", content_type="application/json")
+
+
 async def run_task(work: WorkItem) -> None:
     """Answer a task. A user's tasks run in order. After a failure or a crash, the subscription repeats the call."""
     (task,) = work.json()
@@ -116,9 +121,13 @@ async def run_task(work: WorkItem) -> None:
     chats: AiSdkChats = app.state.chats
     complete = partial(chats.complete_answer, task["chatId"], task["questionId"], generate, tenant=user, user=user)
     try:
-        await complete()
+        completion = await complete()
     except ModelError:
-        await complete()  # After a crash, the first call may only have waited for the dead response to fail.
+        completion = await complete()  # After a crash, the first call may only have waited for the dead response.
+    if completion.status == "exhausted":
+        abandoned = abandoned_tasks(user)
+        await abandoned.create()
+        await abandoned.append(task["chatId"])
 
 
 async def run_worker() -> None:
@@ -248,12 +257,10 @@ async def queue_task(chat_id: TaskId, text: Field, user: User) -> None:
 
 @app.get("/api/tasks/abandoned")
 async def list_abandoned_tasks(user: User) -> list[str]:
-    """Return the chat IDs of the newest tasks that have used up their attempts."""
     try:
-        letters = await app.state.client.stream(f"{tenant_prefix(user)}tasks.dead-letters/{user}").read(tail=50)
+        return (await abandoned_tasks(user).read(tail=50)).json()
     except StreamNotFoundError:
         return []
-    return [task["chatId"] for letter in letters.json() for task in json.loads(letter["data"])]
 
 
 @app.get("/")
