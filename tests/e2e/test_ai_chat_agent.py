@@ -123,14 +123,14 @@ async def test_task_that_the_queue_refuses_is_not_listed(url: str, example_dir: 
         await expect(tab, RUN_STATUSES, [])
 
 
-async def test_dashboard_says_that_the_agent_has_given_up(example_dir: Path, tmp_path: Path) -> None:
+async def test_dashboard_says_that_the_agent_has_abandoned_a_task(example_dir: Path, tmp_path: Path) -> None:
     async with running_llm() as model:
         model.raw_responses = [raw_response(400, [], b"")] * 100
         env = {"CHAT_RETRY_DELAY": "1", "OPENAI_API_KEY": "none", "OPENAI_BASE_URL": f"{model.url}/3/v1"}
         with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
             async with logged_in(url, "alice", tmp_path) as (_, tab):
                 await submit(tab, ".agent form", text=QUESTION)
-                await expect(tab, texts(".abandoned"), ["The agent has given up on this task."])
+                await expect(tab, texts(".abandoned"), ["The agent has abandoned this task."])
 
 
 async def test_ended_run_is_never_shown_as_running_after_a_load(url: str, tmp_path: Path) -> None:

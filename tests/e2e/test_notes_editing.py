@@ -120,7 +120,7 @@ async def test_question_is_answered_once(tmp_path: Path, url: str) -> None:
         assert await read_text(tab) == "🎉\n@Ada, what?\nA remark\nAda: Nothing is left."
 
 
-async def test_question_is_asked_again_after_its_answer_was_deleted(tmp_path: Path, url: str) -> None:
+async def test_question_is_resubmitted_after_its_answer_was_deleted(tmp_path: Path, url: str) -> None:
     async with open_notes(tmp_path, url, "@Ada, what?\n") as tab:
         await tab.wait_until(contains_text("Nothing is left.\n"))
         await press_key(tab, "End", 35, CTRL_MODIFIER)
@@ -172,7 +172,7 @@ async def test_crash_marks_the_answer_and_keeps_submitted_questions(tmp_path: Pa
             await tab.wait_until(contains_text("@Ada, and now?\nAda: 20"))
 
 
-async def test_question_is_asked_again_after_a_crash(tmp_path: Path, example_dir: Path) -> None:
+async def test_question_is_resubmitted_after_a_crash(tmp_path: Path, example_dir: Path) -> None:
     with examples.launch_example(example_dir, {}, f"--base-port={free_base_port(1)}") as (process, url):
         async with open_notes(tmp_path, url, f"@Ada, what?\n{TASK * 3}") as tab:
             await tab.wait_until(contains_text("Ada: 3 left: Buy"))

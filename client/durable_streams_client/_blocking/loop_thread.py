@@ -45,7 +45,7 @@ class _EventLoop(asyncio.SelectorEventLoop):
             return asyncio.Handle(callback, args, self, context)
 
     def _write_to_self(self) -> None:
-        """Wake the loop, unless that is under way. Each write releases the GIL, which slows many threads down."""
+        """Wake the loop, unless a wakeup is pending. Each write releases the GIL, which slows many threads down."""
         if self._is_wakeup_pending:
             return
         try:

@@ -108,7 +108,7 @@ function Run({ chatId, title, status, text, isAbandoned }) {
       <small>
         <b>{status}</b> · {isTask(chatId) ? "agent" : "chat"} · <data>{text.length}</data> characters
       </small>
-      {isAbandoned && <small className="abandoned">The agent has given up on this task.</small>}
+      {isAbandoned && <small className="abandoned">The agent has abandoned this task.</small>}
       <p>{text.length > PREVIEW_LENGTH ? text.slice(-PREVIEW_LENGTH).replace(/^\S* /, "… ") : text}</p>
     </a>
   )
