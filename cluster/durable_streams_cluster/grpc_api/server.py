@@ -267,7 +267,7 @@ class GrpcServer:
             self._relay.close_port()
         if servers:
             await asyncio.gather(*(server.stop(grace_s) for server in servers))
-            self._disconnects.is_server_stopped = True
+            await self._disconnects.wait_for_calls()
         if self._relay is not None:
             await self._relay.stop()
 
@@ -278,7 +278,7 @@ class GrpcServer:
         if self._shared_address is not None:
             await bind(server, "grpc", self._shared_address, self._certificates, reuse_port=True)
         self._servers.append(server)
-        await server.start()
+        await self._disconnects.start(server)
         return port
 
     async def _serve_behind(self, relay: GrpcRelay, call_limits: LimitsInterceptor) -> int:
@@ -289,7 +289,7 @@ class GrpcServer:
             server = self._create_server(call_limits, options)
             server_ports.append(await bind(server, "grpc", Address(LOOPBACK, 0), self._certificates))
             self._servers.append(server)
-            await server.start()
+            await self._disconnects.start(server)
         if self._shared_address is not None:
             await relay.listen(self._shared_address, server_ports, reuse_port=True)
         return await relay.listen(self._address, server_ports, reuse_port=self._reuse_port)

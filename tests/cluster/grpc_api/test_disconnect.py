@@ -13,6 +13,7 @@ import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
+from durable_streams_cluster.grpc_api import disconnect
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.health import HealthService
 from durable_streams_cluster.grpc_api.limits import _CallContext
@@ -82,6 +83,7 @@ async def test_handler_that_outlives_the_server_ends_quietly(
             await context.write(HealthCheckResponse())
 
     monkeypatch.setattr(HealthService, "Watch", handler)
+    monkeypatch.setattr(disconnect, "CALL_END_TIMEOUT_S", 0)
     async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
         call = HealthStub(channel).Watch(HealthCheckRequest())
         task = await handler_task
@@ -89,6 +91,31 @@ async def test_handler_that_outlives_the_server_ends_quietly(
     has_stopped.set()
     await task
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+async def test_stop_waits_for_cancelled_handlers_of_its_own_server_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    """gRPC prints a traceback if the event loop closes just after a handler has ended."""
+    handler_tasks = asyncio.Queue[Any]()
+
+    async def handler(self: object, request: object, context: object) -> None:
+        handler_tasks.put_nowait(asyncio.current_task())
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.1)
+
+    monkeypatch.setattr(HealthService, "Watch", handler)
+    monkeypatch.setattr(disconnect, "CALL_END_TIMEOUT_S", 3600)
+    async with grpc_node() as other, grpc.aio.insecure_channel(other.target) as other_channel:
+        other_call = HealthStub(other_channel).Watch(HealthCheckRequest())
+        other_task = await handler_tasks.get()
+        async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
+            call = HealthStub(channel).Watch(HealthCheckRequest())
+            task = await handler_tasks.get()
+            call.cancel()
+        assert task.done()
+        assert not other_task.done()
+        other_call.cancel()
 
 
 async def test_logs_nothing_if_header_send_fails_after_handler_is_cancelled(caplog: pytest.LogCaptureFixture) -> None:
