@@ -182,6 +182,25 @@ test("a batch that was read ahead is not delivered after the deletion of its str
   assert.deepEqual(await work("ahead", handle, { batchSize: 2, concurrency: 1 }), ["1,2 1", "last 1"]);
 });
 
+test("one read holds two batches", async () => {
+  await subscribe("reads");
+  for (let number = 0; number < 300; number++) await append("reads/a", number);
+  let readCount = 0;
+  function countReads(target, init) {
+    if (init.method === "GET" && String(target).includes("reads/a?")) readCount++;
+    return fetch(target, init);
+  }
+  const sizes = [];
+  function handle(item, stop) {
+    sizes.push(item.json().length);
+    if (item.json().includes(299)) stop.abort();
+  }
+  const counting = new server.Cluster({ url, signingKey, fetch: countReads });
+  await work("reads", handle, { batchSize: 50, cluster: counting });
+  assert.deepEqual(sizes, [50, 50, 50, 50, 50, 50]);
+  assert.equal(readCount, 4); // One more read finds the generation of the stream's first offset.
+});
+
 test("an invalid position omits no message silently", async () => {
   await subscribe("position");
   await append("position/a", 1, 2);

@@ -50,9 +50,8 @@ export class Append {
     if (!this.#separators) return this.#body.slice();
     const padded = this.#body.subarray(this.#separators[index] + 1, this.#separators[index + 1]);
     const start = padded.findIndex((byte) => byte > SPACE);
-    let end = padded.length;
-    while (padded[end - 1] <= SPACE) end--;
-    return padded.slice(start, end);
+    const last = padded.findLastIndex((byte) => byte > SPACE);
+    return padded.slice(start, last + 1);
   }
 
   /**

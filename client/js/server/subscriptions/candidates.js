@@ -55,7 +55,7 @@ export class Candidates {
   /** @type {(isEligible: (id: string) => boolean) => string | undefined} */
   choose(isEligible) {
     const ids = [...this.foundAtMs.keys()].filter(isEligible);
-    return ids.reduce((best, id) => (this.#compare(id, best) < 0 ? id : best), ids[0]);
+    return ids.reduce((best, id) => (this.#precedes(id, best) ? id : best), ids[0]);
   }
 
   /** @type {(id: string, number: number) => void} Move a subscription and its owner to the end of the rotation. */
@@ -77,14 +77,12 @@ export class Candidates {
     for (const timer of this.#postponed.values()) clearTimeout(timer);
   }
 
-  /** @type {(id: string, other: string) => number} */
-  #compare(id, other) {
-    const [rank, otherRank] = [id, other].map((each) => ({
-      urgency: Number(this.urgent.has(each)),
-      ownerTurn: this.#turnsByOwner.get(this.owners.get(each)) ?? 0,
-      turn: this.#turnsById.get(each) ?? 0,
-    }));
-    return otherRank.urgency - rank.urgency || rank.ownerTurn - otherRank.ownerTurn || rank.turn - otherRank.turn;
+  /** @type {(id: string, other: string) => boolean} */
+  #precedes(id, other) {
+    if (this.urgent.has(id) !== this.urgent.has(other)) return this.urgent.has(id);
+    const [ownerTurn, otherOwnerTurn] = [id, other].map((each) => this.#turnsByOwner.get(this.owners.get(each)) ?? 0);
+    if (ownerTurn !== otherOwnerTurn) return ownerTurn < otherOwnerTurn;
+    return (this.#turnsById.get(id) ?? 0) < (this.#turnsById.get(other) ?? 0);
   }
 
   /** @param {string} id */

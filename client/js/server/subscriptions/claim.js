@@ -3,7 +3,7 @@ import { sleep } from "../../connection/abort.js";
 import { ClusterError } from "../cluster.js";
 import { isRetryable, PAUSE_MS, REQUEST_TIMEOUT_MS } from "./requests.js";
 
-/** @import { Ack, Exchange, ExchangeResult, Grant } from "./requests.js" */
+/** @import { Ack, ExchangeResult, Grant } from "./requests.js" */
 
 const HEARTBEATS_PER_LEASE = 3;
 /** A failed exchange is retried early, because the next attempt may reach another node. */
@@ -23,10 +23,7 @@ const UNAPPLIED_CODES = ["unavailable", "upgrade_incomplete", "quota_exceeded"];
 
 /** The client of one claim. The requests of all slots that wait at the same time share one exchange. */
 export class Claim {
-  #exchange;
-  #onWarning;
-  #onError;
-  #onChange;
+  #pool;
   #id = crypto.randomUUID();
   #sequence = 0;
   /** The paths that the server counts as part of the claim. */
@@ -40,7 +37,7 @@ export class Claim {
   #leaseMs = REQUEST_TIMEOUT_MS;
   /** The paths whose slots have made no request since the latest exchange answered them. */
   #answered = new Set();
-  #onAllRequests = () => {};
+  #allRequests = Promise.withResolvers();
   #mergeUntilMs = 0;
   #isDue = false;
   #isSending = false;
@@ -52,18 +49,12 @@ export class Claim {
   giveUpAtMs = Infinity;
 
   /**
+   * @param {import("./pool.js").Pool} pool
    * @param {string} subscription
-   * @param {Exchange} exchange
-   * @param {Required<import("./options.js").WorkOptions>["onWarning"]} onWarning
-   * @param {(error: unknown) => void} onError Receives the failure of an exchange.
-   * @param {() => void} onChange
    */
-  constructor(subscription, exchange, onWarning, onError, onChange) {
+  constructor(pool, subscription) {
+    this.#pool = pool;
     this.subscription = subscription;
-    this.#exchange = exchange;
-    this.#onWarning = onWarning;
-    this.#onError = onError;
-    this.#onChange = onChange;
   }
 
   /** Whether the claim may exist on the server, or is about to. */
@@ -77,7 +68,7 @@ export class Claim {
 
   /** Whether a slot still serves a stream of a lost lease. That stream must not be granted again meanwhile. */
   get isLost() {
-    return [...this.served.keys()].some((path) => !this.#held.has(path));
+    return !this.#held.isSupersetOf(this.served);
   }
 
   /** Whether the claim holds nothing and awaits a response, which can take long during an outage. */
@@ -87,7 +78,7 @@ export class Claim {
 
   /** Whether the server knows of every stream that was returned. */
   get isSettled() {
-    return [...this.#held].every((path) => this.served.has(path));
+    return this.#held.isSubsetOf(this.served);
   }
 
   /** @returns {Promise<HeldStream | undefined>} A stream that the caller must `release`, if one is granted. */
@@ -137,17 +128,16 @@ export class Claim {
   #record(path, ack) {
     if (ack) this.#unsent.set(path, ack);
     this.#answered.delete(path);
-    if (this.#answered.size === 0) this.#onAllRequests();
+    if (this.#answered.size === 0) this.#allRequests.resolve(undefined);
   }
 
   /** Let the slots of the previous exchange share the next one too, if their messages are short. */
   async #waitForRequests() {
     const waitMs = this.#mergeUntilMs - performance.now();
     if (this.#answered.size > 0 && waitMs > 0) {
-      const { promise, resolve } = Promise.withResolvers();
-      const timer = setTimeout(resolve, waitMs);
-      this.#onAllRequests = () => resolve(undefined);
-      await promise;
+      this.#allRequests = Promise.withResolvers();
+      const timer = setTimeout(this.#allRequests.resolve, waitMs);
+      await this.#allRequests.promise;
       clearTimeout(timer);
     }
     // A timer takes a millisecond, so skip it if all slots are waiting.
@@ -165,14 +155,14 @@ export class Claim {
       const eligible = this.isLost ? [] : takers;
       const isSent = await this.#send(eligible).catch((error) => this.#handleError(error, eligible.length > 0));
       for (const resolve of takers) resolve(); // This has no effect on those that have a grant.
-      this.#onChange();
+      this.#pool.review(this);
       if (!isSent && this.#timers.length > 0) {
         await sleep(Math.min(this.#leaseMs / RETRIES_PER_LEASE, PAUSE_MS));
         this.#isDue = this.#timers.length > 0 || this.#takers.length > 0;
       }
     }
     this.#isSending = false;
-    this.#onChange();
+    this.#pool.review(this);
   }
 
   /** @param {((stream: HeldStream) => void)[]} takers */
@@ -184,7 +174,7 @@ export class Claim {
     const request = { claim_id: this.#id, sequence: this.#sequence, acks, keep, take: takers.length };
     const timeoutMs = Math.min(keep.length > 0 ? this.#leaseMs / HEARTBEATS_PER_LEASE : Infinity, REQUEST_TIMEOUT_MS);
     const sentMs = performance.now();
-    const result = await this.#exchange(this.subscription, request, timeoutMs);
+    const result = await this.#pool.exchange(this.subscription, request, timeoutMs);
     for (const ack of acks) {
       if (this.#unsent.get(ack.path) === ack && !result.unstored.includes(ack.path)) this.#unsent.delete(ack.path);
     }
@@ -207,7 +197,7 @@ export class Claim {
 
   /** @type {(error: any, wasTaking: boolean) => false} */
   #handleError(error, wasTaking) {
-    this.#onError(error);
+    this.#pool.handleError(this.subscription, error);
     const isUnapplied = error?.status === 429 || UNAPPLIED_CODES.includes(error?.code);
     if (!isRetryable(error) || performance.now() >= this.giveUpAtMs) this.#lose(error);
     // The next exchange returns the grants of a response that was lost.
@@ -222,7 +212,7 @@ export class Claim {
     this.served.set(grant.path, controller);
     const fields = { subscription: this.subscription, stream: grant.path };
     /** @type {HeldStream["warn"]} */
-    const warn = (message, error) => this.#onWarning(message, { ...fields, error });
+    const warn = (message, error) => this.#pool.options.onWarning(message, { ...fields, error });
     return { grant, generation, signal: controller.signal, warn };
   }
 
@@ -245,11 +235,12 @@ export class Claim {
 
   /** @param {unknown} error */
   #lose(error) {
-    if (this.#held.size > 0) this.#onWarning("worker lost its lease", { subscription: this.subscription, error });
+    const { subscription } = this;
+    if (this.#held.size > 0) this.#pool.options.onWarning("worker lost its lease", { subscription, error });
     this.#stopTimers();
     this.#held.clear();
     this.interrupt(error);
-    this.#onChange();
+    this.#pool.review(this);
   }
 }
 

@@ -48,16 +48,13 @@ export async function callHandler(handler, fields, timeoutMs, interruption) {
       return controller.signal;
     },
   };
-  async function invoke() {
-    try {
-      return { hasReturned: true, value: await handler(work) };
-    } catch (error) {
-      return { hasReturned: false, error };
-    }
-  }
 
   interruption.addEventListener("abort", interrupt);
-  const ending = await Promise.race([invoke(), abandonment.promise]);
+  const call = Promise.try(handler, work).then(
+    (value) => ({ hasReturned: true, value }),
+    (error) => ({ hasReturned: false, error }),
+  );
+  const ending = await Promise.race([call, abandonment.promise]);
   interruption.removeEventListener("abort", interrupt);
   clearTimeout(timer);
   refuseGenerator(ending?.value);

@@ -48,13 +48,9 @@ export function resolveOptions(handler, options) {
       throw new RangeError(`invalid ${name} ${value}: expected an integer from ${min} to ${MAX_TIMER_MS}`);
     }
   }
-  /** @type {typeof onWarning} */
-  const warnSafely = async (message, fields) => {
-    try {
-      await onWarning(message, fields);
-    } catch (error) {
-      console.error(message, fields, error); // A failure of the application's logger must not end the worker.
-    }
+  /** @type {typeof onWarning} A failure of the application's logger must not end the worker. */
+  const warnSafely = (message, fields) => {
+    Promise.try(onWarning, message, fields).catch((error) => console.error(message, fields, error));
   };
   return { ...numbers, handler, onWarning: warnSafely };
 }

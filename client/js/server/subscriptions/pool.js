@@ -149,7 +149,7 @@ export class Pool {
     }
     if (!this.#mayContinue(turn)) return this.candidates.add(id);
     while (this.#mayContinue(turn)) {
-      const claim = this.#openClaim(id);
+      const claim = this.#claims.getOrInsertComputed(id, () => new Claim(this, id));
       const held = claim.isLost ? undefined : await claim.take();
       if (!held) return;
       const stream = new StreamAttempts(this, claim, held);
@@ -193,26 +193,19 @@ export class Pool {
     }
   }
 
-  /** @param {string} id */
-  #openClaim(id) {
-    const review = () => {
-      if (claim.isUnused && this.#claims.get(id) === claim) this.#claims.delete(id);
-      if (!claim.isActive) this.#backlogs.delete(id);
-      this.#notify();
-    };
-    const exchange = this.#exchange.bind(this);
-    const onError = this.#handleError.bind(this, id);
-    /** @type {Claim} */
-    const claim = this.#claims.get(id) ?? new Claim(id, exchange, this.options.onWarning, onError, review);
-    this.#claims.set(id, claim);
-    return claim;
+  /** @param {Claim} claim A claim whose state has changed. */
+  review(claim) {
+    const id = claim.subscription;
+    if (claim.isUnused && this.#claims.get(id) === claim) this.#claims.delete(id);
+    if (!claim.isActive) this.#backlogs.delete(id);
+    this.#notify();
   }
 
   /**
    * Send an exchange, and note what it says about the subscription's work.
    * @type {import("./requests.js").Exchange}
    */
-  async #exchange(id, request, timeoutMs) {
+  async exchange(id, request, timeoutMs) {
     const { candidates } = this;
     candidates.beginRequest(id);
     const result = await this.#send(id, request, timeoutMs);
@@ -237,7 +230,7 @@ export class Pool {
   }
 
   /** @type {(subscription: string, error: any) => void} */
-  #handleError(subscription, error) {
+  handleError(subscription, error) {
     if (isRetryable(error)) return this.#backOff(subscription, error);
     if (!isPermanent(error)) return this.fail(error); // The error is not the cluster's, so it is a bug.
     if (error.code === "FENCED") return this.candidates.add(subscription);

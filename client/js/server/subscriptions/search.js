@@ -5,7 +5,7 @@ import { encodePath } from "../paths.js";
 import { BRIEF, isPermanent, PAUSE_MS, parseJson, REQUEST_OPTIONS, subscriptionUrl } from "./requests.js";
 
 /** The search starts again after this time without a response. It exceeds the default long-poll timeout. */
-const LONG_POLL_TIMEOUT_MS = 35_000;
+const LONG_POLL_OPTIONS = { timeoutMs: 0, attemptTimeoutMs: 35_000 };
 const OWNER_LOOKUP_OPTIONS = { timeoutMs: 0, attemptTimeoutMs: 2000 };
 /** The pause after a lookup of owners, as a multiple of its duration. It bounds the share of time that lookups take. */
 const OWNER_LOOKUP_PAUSE_FACTOR = 4;
@@ -89,11 +89,8 @@ export class WakeSearch {
   async #follow(page) {
     while (!page.headers["stream-closed"]) {
       const query = { offset: page.headers["stream-next-offset"], live: "long-poll" };
-      try {
-        page = await this.#get(this.#wakeStream, { query, timeoutMs: 0, attemptTimeoutMs: LONG_POLL_TIMEOUT_MS });
-      } catch {
-        return; // The events may have expired. If the failure persists, the next requests report it.
-      }
+      page = await this.#get(this.#wakeStream, { ...LONG_POLL_OPTIONS, query }).catch(() => {});
+      if (!page) return; // The events may have expired. If the failure persists, the next requests report it.
       if (page.status !== 204) await this.#addAnnounced(parseJson(page.body));
       else if (this.#subscription) await this.#addExisting(); // No event announces a suspension or a deletion.
     }

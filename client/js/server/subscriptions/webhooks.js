@@ -164,16 +164,10 @@ export class WebhookReceiver {
 async function readBody(request) {
   const chunks = [];
   let size = 0;
-  const reader = request.body?.getReader();
-  while (reader) {
-    const { done, value } = await reader.read();
-    if (done) break;
-    size += value.length;
-    if (size > MAX_BODY_BYTES) {
-      await reader.cancel();
-      throw new WebhookVerificationError(`the body exceeds ${MAX_BODY_BYTES} bytes`);
-    }
-    chunks.push(value);
+  for await (const chunk of request.body ?? []) {
+    size += chunk.length;
+    if (size > MAX_BODY_BYTES) throw new WebhookVerificationError(`the body exceeds ${MAX_BODY_BYTES} bytes`);
+    chunks.push(chunk);
   }
   return new Blob(chunks);
 }

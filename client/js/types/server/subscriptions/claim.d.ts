@@ -1,4 +1,4 @@
-import type { Ack, Exchange, ExchangeResult, Grant } from "./requests.js";
+import type { Ack, ExchangeResult, Grant } from "./requests.js";
 export type HeldStream = {
     grant: Grant;
     generation: number;
@@ -26,13 +26,10 @@ export declare class Claim {
     /** The time after which a failed exchange is not retried. */
     giveUpAtMs: number;
     /**
+     * @param {import("./pool.js").Pool} pool
      * @param {string} subscription
-     * @param {Exchange} exchange
-     * @param {Required<import("./options.js").WorkOptions>["onWarning"]} onWarning
-     * @param {(error: unknown) => void} onError Receives the failure of an exchange.
-     * @param {() => void} onChange
      */
-    constructor(subscription: string, exchange: Exchange, onWarning: Required<import("./options.js").WorkOptions>["onWarning"], onError: (error: unknown) => void, onChange: () => void);
+    constructor(pool: import("./pool.js").Pool, subscription: string);
     /** Whether the claim may exist on the server, or is about to. */
     get isActive(): boolean;
     get isUnused(): boolean;

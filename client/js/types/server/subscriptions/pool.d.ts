@@ -1,4 +1,5 @@
 import { Candidates } from "./candidates.js";
+import { Claim } from "./claim.js";
 export type Turn = {
     subscription: string;
     number: number;
@@ -33,4 +34,13 @@ export declare class Pool {
     fail(error: unknown): void;
     /** Wait until no slot is busy, and then until all streams are returned. */
     close(): Promise<void>;
+    /** @param {Claim} claim A claim whose state has changed. */
+    review(claim: Claim): void;
+    /**
+     * Send an exchange, and note what it says about the subscription's work.
+     * @type {import("./requests.js").Exchange}
+     */
+    exchange(id: string, request: import("./requests.js").ExchangeRequest, timeoutMs: number): Promise<import("./requests.js").ExchangeResult>;
+    /** @type {(subscription: string, error: any) => void} */
+    handleError(subscription: string, error: any): void;
 }
