@@ -127,9 +127,10 @@ def test_shows_errors_refusals_and_whole_parts(console: Console, open_deployment
         ]
     )
     errors = [HOSTILE, "AG-UI", "Anthropic", "Chat Completions", "Responses", '{"type":"error"}']
+    labels = ["Tool input"] * 2 + ["Assistant", "Refusal"] + ["Error"] * len(errors)
     response = viewer.root.get_by_role("region", name="Response")
     expect(response.locator("p")).to_have_text(['{"city":"Oslo"}', "[1,2]", "continued", "No", *errors])
-    expect(response.locator("small")).to_have_text(["Tool input"] * 2 + ["Text", "Refusal"] + ["Error"] * len(errors))
+    expect(response.locator("small")).to_have_text(labels)
 
 
 def test_go_to_rejects_nonexistent_date(console: Console, open_deployment: Deployment, prefix: str) -> None:
