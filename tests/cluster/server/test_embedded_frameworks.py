@@ -159,6 +159,13 @@ async def test_public_url_overrides_request_url() -> None:
 @SERVERS
 async def test_live_reads_receive_appends_and_end_on_disconnect(serve: Any) -> None:
     host = HostApp()
+
+    async def wait_for_end(mode: str) -> None:
+        # Hypercorn takes a closed HTTP/1.1 connection for a half-closed one, so only a response can end the read.
+        while serve is serve_with_hypercorn and host.live_readers[mode]:
+            await http.post("/s", headers=TEXT, content=b"more")
+        await wait_until(lambda: host.live_readers[mode] == 0)
+
     async with serve(host.app) as base, client(f"{base}/streams/v1/stream") as http:
         assert (await http.put("/s", headers=TEXT, content=b"one")).status_code == 201
         async with http.stream("GET", "/s", params={"offset": "-1", "live": "sse"}) as tail:
@@ -171,11 +178,11 @@ async def test_live_reads_receive_appends_and_end_on_disconnect(serve: Any) -> N
             async for line in lines:
                 if line == "data:two":
                     break
-        await wait_until(lambda: host.live_readers["sse"] == 0)
+        await wait_for_end("sse")
         poll = asyncio.create_task(http.get("/s", params={"offset": "now", "live": "long-poll"}))
         await wait_until(lambda: host.live_readers["long-poll"] == 1)
         poll.cancel()
-        await wait_until(lambda: host.live_readers["long-poll"] == 0)
+        await wait_for_end("long-poll")
 
 
 @SERVERS
