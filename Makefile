@@ -470,20 +470,22 @@ helm-binaries: dev
 	@sh $< $(@D)
 	@touch $@
 
-.cache/model/.installed: tests/e2e/model/install.sh tests/e2e/model/convert.py | $(VENV)/.model
-	@sh $< $(@D) $(BIN)/python
+.cache/model/.installed: tools/install_conda.sh tests/e2e/model/convert.py | $(VENV)/.model
+	@sh $< $(@D) 'llama.cpp=9222=cpu*'
+	@HF_HOME=$(@D)/huggingface $(BIN)/python -m tests.e2e.model.convert $(@D)/model.gguf
+	@rm -rf $(@D)/huggingface
 	@touch $@
 
-.cache/seaweedfs/.installed: tests/e2e/bucket/install.sh
-	@sh $< $(@D)
+.cache/seaweedfs/.installed: tools/install_conda.sh
+	@sh $< $(@D) seaweedfs=4.18
 	@touch $@
 
-.cache/traefik/.installed: tests/e2e/grpc_proxies/install.sh
-	@sh $< $(@D)
+.cache/traefik/.installed: tools/install_conda.sh
+	@sh $< $(@D) traefik=3
 	@touch $@
 
-.cache/redis/.installed: benchmarks/systems/install_redis.sh
-	@sh $< $(@D)
+.cache/redis/.installed: tools/install_conda.sh
+	@sh $< $(@D) redis-server=8
 	@touch $@
 
 recreate-venv:

@@ -41,7 +41,7 @@ class ModelServer:
         [port] = free_ports(1)
         self.url = f"http://{LOOPBACK}:{port}"
         command = [
-            *(str(INSTALL_DIR / "llama/bin/llama-server"), "--model", str(INSTALL_DIR / "model.gguf")),
+            *(str(INSTALL_DIR / "env/bin/llama-server"), "--model", str(INSTALL_DIR / "model.gguf")),
             *("--host", LOOPBACK, "--port", str(port), "--threads", "1", "--parallel", "1", "--ctx-size", "2048"),
             *("--no-webui", "--jinja", "--chat-template-file", str(HERE / "tools.jinja")),
         ]
