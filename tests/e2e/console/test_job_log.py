@@ -51,10 +51,10 @@ def test_closed_job_is_cancelled_and_a_chosen_view_stays(console, open_deploymen
 
 def test_skips_malformed_records_and_overwritten_text(console, open_deployment, prefix):
     stream = Stream(open_deployment.http, f"{prefix}odd")
-    texts = [{"$attempt": 1, "text": text} for text in ("bar 1\x1b[2K\x1b[1Gbar 2\n", "spin |\b/\bdone")]
+    texts = [{"$attempt": 1, "text": text} for text in ("bar 1\x1b[2K\x1b[1Gbar 2\n", "get |\b9%\b\bdone")]
     stream.append_json([texts[0], {"$attempt": {"toString": 1}, "status": "running"}, texts[1]])
     log = console.open(open_deployment, stream.route).get_by_role("region", name="Log")
-    expect_parts(log, [("Attempt 1", "bar 2 spin done")])
+    expect_parts(log, [("Attempt 1", "bar 2 get done")])
 
 
 def test_job_without_output_shows_its_failure(console, open_deployment, prefix):

@@ -9,7 +9,6 @@ import { decodeMessages, parseChunk } from "./text.js";
 const ESCAPES = /\x1b(?:\[[0-?]*[ -/]*(?:[@-~]|$)|\][^\x07\x1b]*(?:\x07|\x1b\\?|$)|[ -/]*(?:[0-~]|$))/g;
 /** The sequence that moves the cursor to the first column, like a carriage return. */
 const LINE_START = /\x1b\[[01]?G/g;
-const BACKSPACED = /.?\x08/gu;
 const LOG_HINT = /"\$attempt"/;
 
 /** Return whether a page has a part of a job's log, or the reason for an attempt's end. */
@@ -76,8 +75,18 @@ class AttemptLog {
 
 /** Return a line without escape sequences, and without the text that has been overwritten. */
 function renderLine(line) {
-  const plain = line.replace(LINE_START, "\r").replace(ESCAPES, "").replace(BACKSPACED, "");
-  return plain.split("\r").findLast(Boolean) ?? "";
+  const plain = line.replace(LINE_START, "\r").replace(ESCAPES, "");
+  const visible = plain.split("\r").findLast(Boolean) ?? "";
+  return visible.includes("\b") ? applyBackspaces(visible) : visible;
+}
+
+function applyBackspaces(text) {
+  const kept = [];
+  for (const character of text) {
+    if (character === "\b") kept.pop();
+    else kept.push(character);
+  }
+  return kept.join("");
 }
 
 function decodeBase64(text) {
