@@ -67,7 +67,7 @@ def read_marks(notes: Text) -> dict[int, dict[str, Any]]:
     A mark is a set of formatting attributes on the ``@`` of a question, so it is invisible in the editor, moves with
     its character while others edit, and is deleted with it. The page sets ``submitted`` to the question's text when the
     user presses Enter. The agent sets ``question`` to the text that it answers, and ``id`` to identify that answer.
-    The page removes ``question`` if the user asks again after the answer was deleted or cut off.
+    It sets ``answer`` to the complete answer. If the user asks again without that text, the page removes ``question``.
     """
     marks = {}
     index = 0
@@ -117,7 +117,7 @@ async def answer_question(notes: Text, awareness: Awareness, question: re.Match[
     answer_id = uuid.uuid4().hex
     answer = f"\n{AGENT_NAME}:"
     notes.insert(byte_offset(notes, question.end()), answer + UNFINISHED)
-    set_mark(notes, question.start(), {"id": answer_id, "question": question["text"]})
+    set_mark(notes, question.start(), {"id": answer_id, "question": question["text"], "answer": ""})
     move_cursor(notes, awareness, question.end() + len(answer))
     async for word in generate_answer(question["text"], question.string):
         end = find_answer_end(notes, answer_id, answer)
@@ -130,7 +130,8 @@ async def answer_question(notes: Text, awareness: Awareness, question: re.Match[
         del notes[byte_offset(notes, end) : byte_offset(notes, end + len(UNFINISHED))]
         move_cursor(notes, awareness, end)
         start = next(start for start, mark in read_marks(notes).items() if mark.get("id") == answer_id)
-        set_mark(notes, start, {"question": question["text"]})  # The user may have pressed Enter again meanwhile.
+        # The user may have pressed Enter again meanwhile, which removes ``question``.
+        set_mark(notes, start, {"question": question["text"], "answer": answer})
 
 
 async def run_agent(notes: Text, awareness: Awareness) -> None:

@@ -190,6 +190,7 @@ async def test_discard_forgets_a_failed_edit(site: Site, tmp_path: Path) -> None
         await click(tab, "Edit")
         await click(tab, "Send", text="Edited")
         await wait_for_texts(tab, UNSENT, ["Not sent"])
+        await tab.wait_until("document.querySelector('[role=note]')?.textContent.startsWith('This is an edit.')")
         await click(tab, "Discard")
         await tab.wait_until(f"{UNSENT}.length === 0 && {ALERT} === '' && {CAN_REGENERATE}")
         await click(tab, "Send", text="Second")

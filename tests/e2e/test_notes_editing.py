@@ -120,15 +120,18 @@ async def test_question_is_answered_once(tmp_path: Path, url: str) -> None:
         assert await read_text(tab) == "🎉\n@Ada, what?\nA remark\nAda: Nothing is left."
 
 
-async def test_question_is_resubmitted_after_its_answer_was_deleted(tmp_path: Path, url: str) -> None:
+@pytest.mark.parametrize("rest", ["", "\nAda:", "\nAda: Nothing"])
+async def test_question_is_resubmitted_after_its_answer_was_deleted(tmp_path: Path, url: str, rest: str) -> None:
     async with open_notes(tmp_path, url, "@Ada, what?\n") as tab:
         await tab.wait_until(contains_text("Nothing is left.\n"))
         await press_key(tab, "End", 35, CTRL_MODIFIER)
-        for _ in "\nAda: Nothing is left.\n":
+        for _ in "\nAda: Nothing is left.\n".removeprefix(rest):
             await press_key(tab, "Backspace", 8)
-        assert await tab.evaluate(EDITOR_TEXT) == "@Ada, what?"
+        assert await tab.evaluate(EDITOR_TEXT) == f"@Ada, what?{rest}"
+        await press_key(tab, "Home", 36, CTRL_MODIFIER)
+        await press_key(tab, "End", 35)
         await type_text(tab, "\n")
-        assert await read_text(tab) == "@Ada, what?\nAda: Nothing is left."
+        assert (await read_text(tab)).startswith("@Ada, what?\nAda: Nothing is left.")
 
 
 async def test_enter_during_an_answer_causes_no_second_one(tmp_path: Path, url: str) -> None:

@@ -61,10 +61,17 @@ const submitOnEnter = EditorView.updateListener.of(({ transactions, changes, sta
 
 /** Mark a question. Unless it has a complete answer, also remove the mark that keeps the agent from repeating it. */
 function submit(line, following) {
-  const [name] = line.text.slice(1).match(/\w*/)
-  const answers = following.split("\n@")[0].split(`\n${name}:`).slice(1)
-  const isAnswered = answers.some((answer) => !answer.includes("[unfinished]"))
+  const { answer } = readMark(line.from)
+  const isAnswered = answer && following.split("\n@")[0].includes(answer)
   notes.format(line.from, 1, { submitted: line.text.trimEnd(), ...(isAnswered ? {} : { question: null }) })
+}
+
+function readMark(index) {
+  let end = 0
+  for (const { insert, attributes } of notes.toDelta()) {
+    end += insert.length
+    if (index < end) return attributes ?? {}
+  }
 }
 
 const access = new Compartment()

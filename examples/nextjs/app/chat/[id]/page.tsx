@@ -10,6 +10,8 @@ import { useChatId } from "@/lib/navigation"
 import { useStoredChat } from "@/lib/use-stored-chat"
 
 const SUGGESTIONS = ["Will this answer survive a reload?", "Give me a long answer", "Set a timer for five seconds"]
+/** The chats whose latest message was an edit of a stored one. A chat and its error outlive this page. */
+const chatsWithEdit = new WeakSet()
 
 export default function ChatPage() {
   const id = useChatId()
@@ -46,6 +48,9 @@ function Conversation({ id }: { id: string }) {
   async function send(text: string, messageId?: string) {
     setEditedId(undefined)
     setRefusedText("")
+    const isEdit = messages.slice(0, answerIndex + 1).some((message) => message.id === messageId)
+    if (isEdit) chatsWithEdit.add(chat)
+    else chatsWithEdit.delete(chat)
     await sendMessage({ text, messageId })
     // The next message discards a refused one, and a change in another tab discards an edit.
     const isLost = isRefusal(chat.error) || !chat.messages.some((message) => textOf(message) === text)
@@ -79,6 +84,9 @@ function Conversation({ id }: { id: string }) {
             </Message>
           ))}
           {error && <p role="alert">{error.message}</p>}
+          {error && hasUnsent && chatsWithEdit.has(chat) && (
+            <p role="note">This is an edit. Sending it again replaces the original message and all later ones.</p>
+          )}
           {hasFailed(messages.at(-1)) && !isBusy && <Button label="Continue" onClick={() => sendMessage()} />}
           {messages.length > 0 && !isBusy && (
             <Button label={hasUnsent ? "Send again" : "Regenerate"} disabled={isOffline} onClick={regenerateLast} />
