@@ -16,6 +16,7 @@ from google.protobuf import descriptor_pool
 
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.grpc_api import relay
+from durable_streams_cluster.grpc_api import server as grpc_server
 from durable_streams_cluster.http_server import connection
 from durable_streams_proto.v1.streams_pb2 import WriteRequestBatch
 from tests.cluster.server.access_harness import auth_file, running_deployment
@@ -47,6 +48,14 @@ def _without_gc_and_throttling(monkeypatch: pytest.MonkeyPatch) -> Iterator[None
     gc.disable()
     yield
     gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def _with_small_read_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bound gRPC's read buffer. It grows with a connection's largest burst, which would look like a kept request."""
+    channel_options = grpc_server.channel_options
+    bound = ("grpc.experimental.tcp_max_read_buffer_size", 64 * KIB)
+    monkeypatch.setattr(grpc_server, "channel_options", lambda limits: [*channel_options(limits), bound])
 
 
 @contextlib.asynccontextmanager
