@@ -37,7 +37,8 @@ function Conversation({ id }: { id: string }) {
   useEffect(() => {
     const box = messageBox.current
     if (!box) return
-    box.value ||= drafts?.get(id)?.text ?? ""
+    const draft = drafts?.get(id)
+    if (draft) box.value ||= draft.text // Even an empty assignment would hide `defaultValue`.
     drafts?.delete(id)
     return () => {
       if (box.value) drafts?.set(id, { text: box.value, editedId })
