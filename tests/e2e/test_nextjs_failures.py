@@ -96,6 +96,8 @@ async def open_first_chat(browser: Browser, site: Site) -> Tab:
     await click(tab, "Send", text="Hello")
     await wait_for_texts(tab, ANSWERS, [ANSWER])
     await wait_for_texts(tab, TITLES, ["Hello"])
+    # The sidebar also lists unsent chats. Only a chat from the backend's list has the controls.
+    await tab.wait_until("document.body.innerText.includes('Share this chat')")
     return tab
 
 
