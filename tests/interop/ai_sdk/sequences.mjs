@@ -571,14 +571,17 @@ class Sequence {
     }
     // The error of an undone regeneration is not stored, so only the pages that have shown it have it.
     const isUndone = this.#replacedMessage && this.#replacedMessage.id === stored.at(-1)?.id;
-    if (!(isUndone && ANSWER_FAILURE.test(error))) assert.equal(error, freshError);
+    const showsUndoneError = isUndone && ANSWER_FAILURE.test(error);
+    if (!showsUndoneError) assert.equal(error, freshError);
     const hasPendingTool = page.chat.lastMessage?.parts.some(({ state }) => state === "input-available");
     const waitsForMember = hasPendingTool && this.isForeign(stored.at(-1), page);
     // The AI SDK holds its queue after a stop or a failure, and while it waits for the user.
     const mayHoldQueue = page.hasStopped || page.pendingApproval || waitsForMember || error;
     if (page.queue.length > 0) return assert.ok(mayHoldQueue, "the queue is stuck");
     page.assertShows(page.hasStopped ? withUnsentToolAnswers(stored, page) : stored);
-    assert.ok(page.hasStopped || waitsForMember || !hasPendingTool, "a client tool was not executed");
+    // The user has asked to replace a restored answer, so its tools do not start by themselves.
+    const mayHoldTool = page.hasStopped || waitsForMember || showsUndoneError;
+    assert.ok(mayHoldTool || !hasPendingTool, "a client tool was not executed");
     count("comparisons of a synchronized page");
   }
 
