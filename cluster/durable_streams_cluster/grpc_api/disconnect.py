@@ -62,6 +62,9 @@ class DisconnectGuard:
         except Exception as error:
             if is_disconnect(error):
                 drop_tracebacks(error)
+                # A task group that fails while it is cancelled leaves that cancellation pending. It must be raised
+                # here, because it would otherwise cancel gRPC's task after that has returned.
+                await asyncio.sleep(0)
                 # After a normal return, gRPC would try to send a status, which would fail too.
                 raise asyncio.CancelledError from error
             if isinstance(error, grpc.aio.AbortError):

@@ -93,6 +93,31 @@ async def test_handler_that_outlives_the_server_ends_quietly(
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
+async def test_send_that_fails_in_a_cancelled_task_group_ends_call_quietly(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    handler_task = asyncio.Future[Any]()
+
+    async def send_until_cancelled() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await failing_send(None)
+
+    async def handler(self: object, request: object, context: object) -> None:
+        handler_task.set_result(asyncio.current_task())
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(send_until_cancelled())
+
+    monkeypatch.setattr(HealthService, "Watch", handler)
+    async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
+        call = HealthStub(channel).Watch(HealthCheckRequest())
+        task = await handler_task
+        call.cancel()
+        await asyncio.wait([task])
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
 async def test_stop_waits_for_cancelled_handlers_of_its_own_server_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """gRPC prints a traceback if the event loop closes just after a handler has ended."""
     handler_tasks = asyncio.Queue[Any]()
