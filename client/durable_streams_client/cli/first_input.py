@@ -20,6 +20,7 @@ JSON_ARRAY_BYTES = len(b"[]")
 FIRST_RECORD_WAIT_S = 0.5
 """The wait for a first record from a pipe. After it, readers and leases need the stream."""
 _MAX_UNPROBED_BYTES = 1024
+_MAX_PROBE_ATTEMPTS = 3
 _PROBE_CONTENT_TYPE = "application/x.durable-streams-size-probe"
 
 
@@ -30,11 +31,16 @@ async def check_append_size(client: Client, path: str, size_bytes: int) -> None:
     """
     if size_bytes <= _MAX_UNPROBED_BYTES:
         return
-    try:
-        await client.stream(path, content_type=_PROBE_CONTENT_TYPE).append(bytes(size_bytes), if_match=ZERO_OFFSET)
-    except errors.DurableStreamError as error:
-        if error.retryable or isinstance(error, errors.TooLargeError):
-            raise
+    stream = client.stream(path, content_type=_PROBE_CONTENT_TYPE)
+    for _ in range(_MAX_PROBE_ATTEMPTS):
+        try:
+            await stream.append(bytes(size_bytes), if_match=ZERO_OFFSET)
+        except errors.OutcomeUnknownError:
+            continue  # The connection can close before the client has read the rejection of a large body.
+        except errors.DurableStreamError as error:
+            if error.retryable or isinstance(error, errors.TooLargeError):
+                raise
+        return
 
 
 async def check_first_record(

@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 
-from durable_streams_client import CreateResult, Stream
+from durable_streams_client import CreateResult, Stream, errors
 from durable_streams_client.cli import main
 from durable_streams_client.types import ZERO_OFFSET
 from tests.support.server_process import Server, running_server
@@ -142,3 +142,17 @@ def test_write_error_advises_creating_missing_stream(run: Run, options: list[str
     code, output = run("append", "missing", "1", *options)
     assert code == 3
     assert "create it" in output
+
+
+def test_import_repeats_a_size_probe_whose_response_is_lost(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    append = Stream.append
+    lost_responses = [errors.OutcomeUnknownError("the connection was closed")]
+
+    async def lose_first_response(self: Stream, *args: Any, **kwargs: Any) -> Any:
+        if lost_responses:
+            raise lost_responses.pop()
+        return await append(self, *args, **kwargs)
+
+    monkeypatch.setattr(Stream, "append", lose_first_response)
+    assert run("import", uuid4().hex, "--content-type", "text/plain", stdin=LARGE) == (0, "")
+    assert not lost_responses
