@@ -325,6 +325,8 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
         raise BadRequest("paged", "must be true or false")
     if "data_encoding" in params and params["data_encoding"] != "base64":
         raise BadRequest("data_encoding", "must be base64")
+    if "max_bytes" in params and _parse_count(params["max_bytes"]) < 0:
+        raise BadRequest("max_bytes", "must be a number of bytes, with at most nine digits")
     if live is not ReadMode.CATCH_UP and "offset" not in params and "tail" not in params and "since" not in params:
         raise BadRequest("offset", "is required in live modes, unless tail or since is given")
     view = params.get("view")
@@ -354,9 +356,7 @@ def _apply_batch_bounds(request: ReadRequest, params: dict[str, str]) -> ReadReq
     """Return the request with the bounds of its page, and remove those from ``params``."""
     limit = params.pop("limit", None)
     max_messages = None if limit is None else validation.validate_read_limit(_parse_count(limit))
-    max_bytes = _parse_count(params.pop("max_bytes", "0"))
-    if max_bytes < 0:
-        raise BadRequest("max_bytes", "must be a number of bytes, with at most nine digits")
+    max_bytes = int(params.pop("max_bytes", "0"))
     return msgspec.structs.replace(request, limit=max_messages, max_bytes=max_bytes)
 
 

@@ -91,6 +91,7 @@ async def test_selects_range(query: str, body: str, start: int | None, flags: st
         ("tail=1&view=batch", "tail cannot be combined with view"),
         ("limit=0&view=batch", "limit must be"),
         ("max_bytes=-1&view=batch", "max_bytes must be"),
+        ("max_bytes=1000000000", "max_bytes must be"),
     ],
     ids=lambda text: text[:40],
 )
