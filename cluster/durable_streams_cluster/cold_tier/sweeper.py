@@ -213,7 +213,7 @@ class Sweeper:
         return True
 
     async def _delete_garbage(self) -> bool:
-        """Delete the objects whose delay has passed. Return False if another cluster turns out to use the prefix."""
+        """Delete the objects whose delay has passed. Return False if the prefix is replaced meanwhile."""
         prefix = await self._owner.confirm()
         garbage = await self._find_garbage(prefix)
         if garbage is not None and any(row.is_used for row in garbage.rows):
@@ -230,9 +230,14 @@ class Sweeper:
         return True
 
     async def _find_garbage(self, prefix: str) -> _Garbage | None:
-        """List the prefix, and return its garbage. If another cluster uses it, claim a new one and return None."""
+        """List the prefix, and return its garbage, or None if the shard no longer claims it.
+
+        If another cluster uses the prefix, claim a new one.
+        """
         unknown = set(await self._bucket.list_paths(prefix))
         await self._group.read_barrier()  # Every listed object of this cluster now has a row.
+        if self._view.bucket_state().claim.prefix != prefix:
+            return None
         now_ms = self._group.cluster_time_ms()
         garbage = []
         forgotten = []

@@ -4,12 +4,13 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from durable_streams_cluster.admin.objects import marker_path
 from durable_streams_cluster.cold_tier.checks import ACCEPT_LOSS_FILE, check_no_cold_data
 from durable_streams_cluster.cold_tier.ownership import DELETING_FILE, Placement
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
-from durable_streams_cluster.streams.commands import Delete, SetWriteMode, WriteMode
+from durable_streams_cluster.streams.commands import ClaimPrefix, Delete, SetWriteMode, WriteMode
 from tests.cluster.cold_tier.harness import BODY, DELAY_S, HOME, ColdNode, MemoryBucket, start_cold_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.loop("virtual")]
@@ -157,6 +158,27 @@ async def test_restore_either_stops_sweep_or_sees_its_deletions(
     await node.sweep()
     assert node.bucket.requests.total() <= 10, "the test must try every position"
     assert node.bucket.data_paths.issuperset(inherited)
+
+
+async def test_sweep_stops_deleting_when_the_prefix_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = await start_original()
+    (path,) = node.bucket.data_paths
+    claim = node.state.claim
+    for stream in ("kept", "deleted"):
+        await node.streams.submit(Delete(stream))
+    await node.sweep()
+    await asyncio.sleep(DELAY_S)
+    put = node.bucket.put
+
+    async def replace_prefix_during_announcement(path: str, content: bytes) -> None:
+        if path.endswith(DELETING_FILE):
+            await node.group.propose(ClaimPrefix(claim, replace(claim, prefix=f"objects-{'0' * 16}")))
+        await put(path, content)
+
+    monkeypatch.setattr(node.bucket, "put", replace_prefix_during_announcement)
+    await node.sweep()
+    assert node.state.claim.prefix != claim.prefix
+    assert path in node.bucket.data_paths
 
 
 async def test_sweep_removes_announcement_of_interrupted_sweep() -> None:
