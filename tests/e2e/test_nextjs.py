@@ -305,6 +305,10 @@ async def test_logout_and_login_reach_other_tabs(url: str, tmp_path: Path) -> No
         await log_in(other_tab, "bob", "builder")
         await tab.navigate(url)
         await wait_for_texts(tab, ACCOUNT, ["bob Log out"])
+        # A request after the next login would be refused, and the tab would show the login form instead.
+        await tab.wait_until(f"{IS_IDLE} && !{IS_LOADING}")
+        await click(tab, "Give me a long answer")
+        await tab.wait_until(f"{ANSWERS}[0]")
         await other_tab.navigate(f"{url}/login")
         await log_in(other_tab, "alice", "wonderland")
         await wait_for_texts(tab, ACCOUNT, ["alice Log out"])
