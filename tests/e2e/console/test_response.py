@@ -48,6 +48,7 @@ def test_shows_whole_text_after_pause_and_follows_it(
     lines = [f"token{number}\n" for number in range(14_000)]
     append_chunks(stream, [{"id": "c" * 200, "choices": [{"delta": {"content": line}}]} for line in lines], 500)
     viewer = Viewer(console.open(open_deployment, stream.route))
+    expect(viewer.status).to_have_text("Live")  # An earlier pause would cancel the read that finds the Response view.
     viewer.button("Pause").click()
     response = select_response(viewer)
     assert response.locator("p").text_content() == "".join(lines)
