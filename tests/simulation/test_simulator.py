@@ -63,6 +63,12 @@ def test_slowest_world_reaches_minimum_writes() -> None:
 
 
 @pytest.mark.nightly(part="simulation")
+def test_world_with_one_acknowledged_write_per_second_reaches_minimum_writes() -> None:
+    """This seed replicates one entry at a time, and acknowledges 1.2 writes per second."""
+    assert run(46555241).violations == []
+
+
+@pytest.mark.nightly(part="simulation")
 def test_client_with_timeout_below_commit_latency_finishes() -> None:
     """In this seed, commits take about 5 seconds, and the SDK workload abandons each attempt after 1 second."""
     assert run(51809106).violations == []

@@ -65,10 +65,10 @@ A stalled leader hands over only to a responsive voter, and the random faults ra
 """
 LEADER_STALL_TIMEOUT_S = 5.0
 PHASE_TIMEOUT_S = 60.0
-SLOW_PHASE_TIMEOUT_S = 360.0
+SLOW_PHASE_TIMEOUT_S = 720.0
 """Replaces ``PHASE_TIMEOUT_S`` as the time to reach ``min_acked`` when entries are replicated one at a time.
 
-With a round trip of 64 ms, only 15 entries commit per second. As few as two of them count as acknowledged writes,
+With a round trip of 64 ms, only 15 entries commit per second. As few as one of them counts as an acknowledged write,
 because the others are not client writes or their client has timed out.
 """
 TARGET_WRITES_PER_S = 50.0
