@@ -1056,6 +1056,27 @@ for (const behavior of ["client_tool", "client_tool+client_tool"]) {
   }
 }
 
+test("a tool result that follows the next answer is discarded, and leaves its page at the next request", async (t) => {
+  const app = new Application(t);
+  const page = await app.open();
+  let finishTool;
+  app.toolGate = new Promise((resolve) => (finishTool = resolve));
+  const sent = page.sendMessage("client_tool");
+  await eventually(async () => assert.ok(app.executed.length > 0 && !(await app.list())[0].isGenerating));
+  await app.request("POST", "/chat", { messages: [question("next", "text")] });
+  const texts = ["client_tool", "text", "An answer"];
+  await eventually(() => assert.deepEqual(textOf(page.getMessages()), texts));
+  finishTool();
+  await sent;
+  await waitForText([page], texts);
+  assert.deepEqual(callStatesOf(page.getMessages()), ["complete"]);
+
+  await page.sendMessage("last text");
+  await waitForText([page], [...texts, "last text", "An answer"]);
+  assert.deepEqual(callStatesOf(page.getMessages()), ["error"]);
+  assert.deepEqual(callStatesOf(await app.messages()), ["error"]);
+});
+
 for (const [name, change] of Object.entries({
   edit: (messages) => messages.with(0, question(messages[0].id, "edited")),
   removal: (messages) => messages.slice(2),

@@ -52,6 +52,9 @@ function count(name) {
 /** Return the texts of the questions. Another tab's question has no parts between its first two events. */
 const questionsOf = (messages) => messages.filter(({ role }) => role === "user").map(({ parts }) => parts[0]?.content);
 
+/** Return a key for a tool call or its result. A model can reuse the ID of a call in another message. */
+const toolPartKey = (message, part) => `${message.id} ${part.type} ${part.toolCallId ?? part.id}`;
+
 /** Send a request over a network with uneven latency. */
 async function fetchWithLatency(url, init) {
   const delay = () => sleep(LATENCIES_MS[randomInt(LATENCIES_MS.length)]);
@@ -64,6 +67,7 @@ async function fetchWithLatency(url, init) {
 const isBackendApproval = (id) => !id.startsWith("local_approval_");
 const isEmptyAnswer = ({ role, parts }) => role === "assistant" && parts.length === 0;
 const isForged = ({ parts }) => parts[0]?.content === FORGED_TEXT;
+const isToolPart = ({ type }) => type === "tool-call" || type === "tool-result";
 const isOnlyThinking = ({ parts }) => parts.length > 0 && parts.every(({ type }) => type === "thinking");
 
 /**
@@ -283,6 +287,8 @@ class Tab {
   #isClosed = false;
   /** The functions that let the running client tools return. */
   #runningTools = [];
+  /** The calls and results that the tab has shown with an error, by `toolPartKey`. */
+  #failedToolParts = new Map();
   #onReply = () => {};
   #onEmptyAnswer = () => {};
   #displayed = new Set();
@@ -320,6 +326,7 @@ class Tab {
     const onMessagesChange = (messages) => {
       for (const key of displayKeys(messages)) this.#displayed.add(key);
       if (messages.some(({ id }) => id === this.#displacedId)) this.#displacedId = undefined;
+      if (chat.hasLateTools) this.#recordFailedToolParts(messages);
       if (questionsOf(messages.slice(-1))[0]) this.finishTools();
       if (messages.some(isEmptyAnswer)) this.#onEmptyAnswer();
     };
@@ -350,6 +357,25 @@ class Tab {
 
   finishTools() {
     for (const finish of this.#runningTools.splice(0)) finish();
+  }
+
+  #recordFailedToolParts(messages) {
+    for (const message of messages) {
+      const failedParts = message.parts.filter((part) => isToolPart(part) && part.state === "error");
+      for (const part of failedParts) this.#failedToolParts.set(toolPartKey(message, part), part);
+    }
+  }
+
+  /**
+   * Restore the stored error that the result of a late tool has replaced. A tool that returns after the next answer has
+   * appeared causes no request, so the page keeps that result until its next history.
+   */
+  #withoutLateResults(message) {
+    const restore = (part) => {
+      if (part.state !== "complete") return part;
+      return this.#failedToolParts.get(toolPartKey(message, part)) ?? part;
+    };
+    return { ...message, parts: message.parts.map(restore) };
   }
 
   #connect(options) {
@@ -549,7 +575,7 @@ class Tab {
       sessionGenerating: client.getSessionGenerating(),
     };
     return {
-      messages: comparable(client.getMessages()),
+      messages: comparable(client.getMessages().map((message) => this.#withoutLateResults(message))),
       approvals: client.getInterrupts().map(({ id }) => id),
       busyReasons: Object.keys(conditions).filter((name) => conditions[name]),
     };
